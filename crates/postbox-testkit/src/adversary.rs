@@ -230,6 +230,7 @@ impl Writer {
         self.sql(&format!("SELECT pg_sleep({ms} / 1000.0)")).await;
     }
 
+    /// Uses aggregates of its own, so that its row locks do not block the short transactions.
     async fn long_transaction(&mut self, n: u32) {
         self.sql(&format!("BEGIN; SELECT app.step({})", 1000 + n % 3)).await;
         for _ in 0..3 {
@@ -239,6 +240,7 @@ impl Writer {
     }
 
     async fn short_transaction(&mut self, n: u32) {
+        // `mode` decides the end: 10% roll back, 10% are prepared first, and the rest commit.
         let mode = self.rng.below(100);
         self.sql("BEGIN").await;
         if self.rng.below(100) < 30 {
@@ -277,10 +279,11 @@ impl Writer {
             10..20 => self.sql(&format!("SAVEPOINT s; {step}; RELEASE SAVEPOINT s")).await,
             20..30 => self.sql(&format!("SAVEPOINT s; {step}")).await,
             30..40 => self.sql(&format!("SELECT app.nested({key})")).await,
-            // Overflows the subtransaction cache.
+            // Overflows PostgreSQL's cache of 64 subtransactions per session.
             40..42 => self.sql(&format!("SAVEPOINT o; {step}; ").repeat(70)).await,
             42..45 => self.sql(&format!("SELECT app.bulk({key}, 200)")).await,
             45..47 => self.copy(key, 100).await,
+            // `app.late` reads the version without a lock, so each writer needs an aggregate of its own for it.
             47..48 => self.sql(&format!("SELECT app.late({})", 1010 + self.number)).await,
             _ => self.sql(&step).await,
         }
@@ -304,8 +307,8 @@ impl Writer {
     }
 }
 
-/// Sets the minimum retention, then keeps replacing `bin()`, alternating between two partition widths and random
-/// partitions.
+/// Sets the minimum retention, so that partitions can expire during the run. Then keeps replacing `bin()`, which chooses one
+/// of the outbox's six partitions for a new row. The choice changes every 500 ms, every 1,500 ms, or at random.
 async fn resize(client: Client, written: Arc<AtomicBool>) {
     const ROUNDS_PER_DEFINITION: u32 = 3;
 

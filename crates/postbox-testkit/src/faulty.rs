@@ -128,6 +128,7 @@ impl<T: PartialEq> Script<T> {
             }
         }
 
+        // Subscribe before counting the call, because a test may call `unblock` as soon as `until_held` returns.
         let mut unblock = self.unblock.subscribe();
         self.held.send_modify(|n| *n += 1);
         let _counted = Held(&self.held); // decrements the count even if the held call is dropped

@@ -54,6 +54,7 @@ impl Artemis {
         let mut create = Command::new(home.join(format!("apache-artemis-{VERSION}/bin/artemis")));
         create.arg("create").arg(folder.join("broker")).args(["--user", "relay", "--password", PASSWORD]);
         create.args(["--silent", "--require-login", "--no-web", "--no-autotune", "--nio"]);
+        // The text is the hint for a command that cannot run.
         cache::run(&mut create, "install a JDK")?;
 
         let settings = include_str!("../../resources/artemis.xml").replace("{port}", &port.to_string());
@@ -103,6 +104,7 @@ impl Queue {
     pub async fn open(port: u16, name: &str) -> Result<Queue> {
         let mut connection = Box::pin(Connection::open(Uuid::now_v7().to_string(), &*url(port))).await?;
         let mut session = Session::begin(&mut connection).await?;
+        // The capability asks Artemis for a queue (anycast) instead of a topic (multicast).
         let target = messaging::Target::builder().address(name).capabilities(vec![Symbol::from("queue")]).build();
         let sender = Box::pin(Sender::builder().name("sender").target(target).attach(&mut session)).await?;
 
@@ -150,6 +152,7 @@ impl Target for Queue {
         Ok(())
     }
 
+    /// Returns all messages so far. Reading removes them from the queue, so the client keeps those of earlier calls.
     async fn received(&self) -> Result<Vec<Received>> {
         let Client { sender, receiver, received, session, .. } = &mut *self.client.lock().await;
         let receiver = match receiver {
@@ -162,7 +165,7 @@ impl Target for Queue {
             }
         };
 
-        // Every message that was accepted before this call is ahead of the marker.
+        // Every message that was accepted before this call is ahead of the marker, so reading can end without a timeout.
         let marker = Uuid::now_v7().to_string();
         let properties = Properties { subject: Some(marker.clone()), ..Properties::default() };
         let settled = Box::pin(sender.send(Message::builder().properties(properties).value("marker").build())).await?;

@@ -2,6 +2,8 @@
 //!
 //! Through `Target`, a test points a relay here and reads what has arrived. `send_bare` sends without postbox, as a
 //! baseline for benchmarks. `send_foreign` acts as another producer.
+//!
+//! ElasticMQ emulates SQS, and moto emulates SNS and EventBridge. The queue behind a topic or a bus must be on moto too.
 
 use super::emulators::Emulator;
 use super::target::{Foreign, Target, bare_headers, decode, in_flight};
@@ -73,6 +75,7 @@ pub struct AwsTarget {
     pub arn: String,
     name: String,
     destination: Destination,
+    /// Reading deletes messages from the queue, so this keeps all that have arrived so far.
     received: tokio::sync::Mutex<Vec<Received>>,
 }
 
@@ -107,7 +110,7 @@ impl AwsTarget {
         Ok(queue)
     }
 
-    /// A topic with one raw subscription.
+    /// A topic with one raw subscription, which passes the body and the attributes on without SNS's JSON wrapper.
     pub async fn topic(fifo: bool) -> Result<AwsTarget> {
         let queue = AwsTarget::queue_on(Emulator::moto, fifo).await?;
         let client = client!(aws_sdk_sns, queue.port);
@@ -153,6 +156,7 @@ impl AwsTarget {
 
     fn decode(&self, message: aws_sdk_sqs::types::Message) -> Result<Received> {
         let body = message.body.context("no body")?;
+        // EventBridge has no message attributes, so the sink puts both the headers and the body into `detail`.
         if let Destination::Bus(_) = self.destination {
             let detail = &mut serde_json::from_str::<Value>(&body)?["detail"];
             let headers = serde_json::from_value(detail["headers"].take())?;
@@ -228,6 +232,7 @@ impl Target for AwsTarget {
     }
 
     async fn send_foreign(&self, message: &Foreign) -> Result<()> {
+        // Each message gets a new deduplication id, so that SQS does not drop a duplicate that a test sends on purpose.
         let mut request = self
             .sqs
             .send_message()
@@ -238,6 +243,7 @@ impl Target for AwsTarget {
 
         for (name, value) in &message.headers {
             let attribute = aws_sdk_sqs::types::MessageAttributeValue::builder();
+            // SQS allows no NUL in a string attribute.
             let attribute = match std::str::from_utf8(value) {
                 Ok(text) if !text.contains('\0') => attribute.data_type("String").string_value(text),
                 _ => attribute.data_type("Binary").binary_value(value.clone().into()),
@@ -262,7 +268,7 @@ impl Target for AwsTarget {
         }
     }
 
-    /// A queue or topic must be FIFO.
+    /// A queue or topic must be FIFO, because each entry has a group and a deduplication id. Up to 32 requests run at once.
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
         let body = std::str::from_utf8(body)?;
         in_flight(32, (0..count).step_by(BATCH_ENTRIES_MAX), |first| async move {

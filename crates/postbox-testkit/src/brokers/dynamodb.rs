@@ -15,6 +15,7 @@ use std::sync::LazyLock;
 pub use aws_sdk_dynamodb::Client;
 
 const POM: &str = include_str!("../../resources/dynamodb.pom.xml");
+/// Starts the server on 127.0.0.1. Its own launcher listens on every address, and has no option to change that.
 const LAUNCHER: &str = include_str!("../../resources/DynamoDbLocal.java");
 
 pub(crate) static SHARED: Shared = Shared::new("DynamoDB Local", DynamoDbLocal::start);

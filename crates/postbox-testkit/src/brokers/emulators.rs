@@ -39,12 +39,14 @@ impl Emulator {
         start_moto(Some(Certificates::shared()?))
     }
 
+    /// Runs in the process that starts the server. Tests may run in other processes, and `attach` to the returned address.
     fn share(self) -> Address {
         let address = self.server.address(&[self.port]);
         keep_running(self);
         address
     }
 
+    /// Dropping the result leaves the shared server running.
     fn attach(shared: &Shared) -> Result<Emulator> {
         let address = shared.address()?;
         Ok(Emulator { server: Supervisor::attach(&address), port: address.ports[0] })
@@ -59,6 +61,7 @@ fn start_elasticmq() -> Result<Emulator> {
     let jars = elasticmq_jars()?;
     let port = free_port()?;
     let classes = format!("{}/*", jars.display());
+    // The supervisor replaces `{folder}` with the folder that it creates, and runs the command only at `start_on`.
     let java = "java -Xmx2g -XX:+UseSerialGC -XX:TieredStopAtLevel=1 -Dconfig.file={folder}/server.conf \
                 -Dlogback.configurationFile={folder}/logback.xml -cp";
     let command = Vec::from_iter(java.split(' ').chain([&*classes, "org.elasticmq.server.Main"]));

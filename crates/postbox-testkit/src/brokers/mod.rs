@@ -40,6 +40,7 @@ pub fn ensure_all() -> Result<()> {
 
 /// Creates an empty destination for the sink with this name, on a server that tests share.
 pub async fn target(sink: &str) -> Result<Box<dyn Target>> {
+    // On SNS and SQS, only FIFO destinations keep the order of an aggregate's events.
     let is_fifo = true;
 
     Ok(match sink {

@@ -69,6 +69,7 @@ impl Mongod {
         let program = program()?.display().to_string();
 
         // By default, a transaction that waits 5 ms for a lock is aborted, which a busy machine can cause at any time.
+        // `enableTestCommands` lets tests inject errors with `failCommand`. The supervisor fills in `{folder}`.
         let defaults = format!(
             "--dbpath {{folder}} --bind_ip 127.0.0.1 --port {port} --nounixsocket --wiredTigerCacheSizeGB 0.25 \
              --setParameter diagnosticDataCollectionEnabled=false --setParameter enableTestCommands=1 \
@@ -100,6 +101,7 @@ impl Mongod {
     pub fn primary(members: &[Mongod]) -> Result<usize> {
         let deadline = Instant::now() + ELECTION_TIMEOUT;
         let is_primary = |member: &Mongod| {
+            // The driver would wait for a killed server until its own timeout.
             if !member.server.running() {
                 return false;
             }

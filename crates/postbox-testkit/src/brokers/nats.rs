@@ -93,6 +93,8 @@ impl Nats {
         Ok([start(0)?, start(1)?, start(2)?])
     }
 
+    /// `jetstream` goes inside the configuration's `jetstream` block, and `settings` at its top level. The supervisor
+    /// replaces `{folder}` with the server's temporary folder.
     fn start_program(program: &str, port: u16, jetstream: &str, settings: &str) -> Result<Nats> {
         let mut server = Supervisor::in_folder("NATS", &[program, "-c", "{folder}/nats.conf"], Vec::new())?;
         let folder = server.folder();
@@ -127,6 +129,7 @@ impl Nats {
 
     /// Starts a server that requires mutual TLS and a signed user, and returns the user's credentials file.
     pub fn start_secured() -> Result<(Nats, String)> {
+        // In NATS, an operator signs accounts, and an account signs its users. JetStream also needs a system account.
         let operator = KeyPair::new_operator();
         let user = KeyPair::new_user();
         let system = KeyPair::new_account();
@@ -176,7 +179,7 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Creates a stream on the shared server. Its subject starts with `allowed.`.
+    /// Creates a stream on the shared server. Its subject starts with `allowed.`, so the user `limited` may publish to it.
     pub async fn shared(config: Config) -> Result<Stream> {
         let port = tokio::task::spawn_blocking(Nats::shared).await??.port;
         Stream::create(port, ConnectOptions::with_user_and_password("relay".into(), PASSWORD.into()), config).await
@@ -226,6 +229,7 @@ impl Target for Stream {
 
     async fn received(&self) -> Result<Vec<Received>> {
         let count = self.stream.get_info().await?.state.messages as usize;
+        // A consumer waits for new messages forever, so reading stops at the stored count.
         let mut messages = self.stream.create_consumer(OrderedConfig::default()).await?.messages().await?.take(count);
 
         let mut all = Vec::new();
@@ -239,6 +243,7 @@ impl Target for Stream {
 
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()> {
         let context = &context(&self.client);
+        // Up to 1,000 publishes run at once. Each awaits twice: for the send, and then for JetStream's acknowledgement.
         in_flight(1000, 0..count, |n| async move {
             let mut headers = HeaderMap::new();
             headers.insert("Nats-Msg-Id", Uuid::now_v7().to_string());

@@ -61,6 +61,7 @@ impl Target for Table {
         let decoded = rows.iter().map(|row| {
             let payload: Option<&[u8]> = row.get(1);
             let received = decode(serde_json::from_str(row.get(0))?, payload.unwrap_or_default())?;
+            // `decode` got an empty body for a tombstone. Only the column tells that apart from an empty payload.
             Ok(Received { body: payload.map(Vec::from), ..received })
         });
         decoded.collect()

@@ -21,6 +21,7 @@ const MODULE: &str = "module fake\ngo 1.24\nrequire cloud.google.com/go/pubsub/v
 
 /// Compiles the fake server, unless it is cached.
 pub(super) fn home() -> Result<std::path::PathBuf> {
+    // The name has a hash of the sources, so a change to them causes a new build.
     let name = format!("pubsub-{:016x}", postbox_engine::key_of(MODULE, PROGRAM));
     cache::once(&name, |folder| {
         std::fs::write(folder.join("go.mod"), MODULE)?;
@@ -41,6 +42,7 @@ pub(crate) static SHARED: Shared = Shared::new("the Pub/Sub fake", || {
     command.extend([certificate, key].map(|file| file.display().to_string()));
     let words = Vec::from_iter(command.iter().map(String::as_str));
     let mut server = Supervisor::in_folder(SHARED.name, &words, Vec::new())?;
+    // The fake opens its control port last, so waiting for it covers the other two.
     server.start_on(ports[2])?;
 
     let address = server.address(&ports);
@@ -89,6 +91,7 @@ impl Topic {
         Ok(self.control(json!({ "verb": "authorization" })).await?[0].as_str().map(Into::into))
     }
 
+    /// Sends one JSON command about this topic to the control port, a protocol of `pubsub.go` that needs no gRPC client.
     async fn control(&self, mut request: Value) -> Result<Value> {
         request["topic"] = format!("projects/{PROJECT}/topics/{}", self.id).into();
         let mut connection = tokio::net::TcpStream::connect(("127.0.0.1", self.control_port)).await?;

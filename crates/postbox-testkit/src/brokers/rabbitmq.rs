@@ -82,6 +82,7 @@ impl RabbitMq {
         RabbitMq::attach(&VERSION_4)
     }
 
+    /// Keeps the node running until this process exits. Test processes use the address to `attach` to it.
     fn share(self) -> Address {
         let address = self.server.address(&[self.port, self.tls_port]);
         keep_running(self);
@@ -212,6 +213,7 @@ impl Cluster {
 
 /// Writes a node's Erlang cookie, users and settings into its folder.
 fn configure(folder: &Path, [port, tls_port]: [u16; 2], more: &str) -> Result<()> {
+    // The nodes of a cluster need the same cookie, and Erlang refuses a cookie file that others can read.
     let mut cookie =
         std::fs::File::options().write(true).create_new(true).mode(0o400).open(folder.join(".erlang.cookie"))?;
     cookie.write_all(b"TEST")?;
@@ -231,6 +233,7 @@ fn configure(folder: &Path, [port, tls_port]: [u16; 2], more: &str) -> Result<()
         ],
     });
     std::fs::write(folder.join("definitions.json"), definitions.to_string())?;
+    // An empty list in Erlang's syntax enables no plugin.
     std::fs::write(folder.join("plugins"), "[].")?;
 
     let Certificates { ca, certificate, key } = Certificates::shared()?;
@@ -276,6 +279,7 @@ impl Queue {
     async fn publish(&self, body: &[u8], properties: BasicProperties) -> Result<()> {
         let mandatory = BasicPublishOptions { mandatory: true, immediate: false };
         let confirm = self.channel.basic_publish("".into(), self.name.as_str().into(), mandatory, body, properties);
+        // The broker also acknowledges an unroutable message, but returns it. `None` means that nothing was returned.
         ensure!(confirm.await?.await? == Confirmation::Ack(None), "the queue {} refused a message", self.name);
         Ok(())
     }
@@ -352,6 +356,7 @@ impl Target for Queue {
                 .with_headers(headers);
             self.publish(body, properties)
         };
+        // Up to 1,000 messages wait for their confirmation at a time.
         in_flight(1000, 0..count, publish).await
     }
 }

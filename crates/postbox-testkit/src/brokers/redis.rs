@@ -85,6 +85,7 @@ impl Redis {
     /// Creates an empty stream, whose key starts with `allowed:`.
     pub async fn stream(&self) -> Result<Stream> {
         let key = format!("allowed:{}", Uuid::now_v7());
+        // Redis has no command that only creates a stream, and by default the sink does not create a missing one.
         self.run::<()>(&format!("XGROUP CREATE {key} readers 0 MKSTREAM")).await?;
         Ok(Stream { key, port: self.port })
     }
@@ -137,6 +138,7 @@ impl Target for Stream {
         const BATCH: usize = 500;
 
         let connection = &connect(self.port).await?;
+        // Up to two pipelines are in flight at a time.
         in_flight(2, (0..count).step_by(BATCH), |first| async move {
             let mut pipeline = redis::pipe();
             for n in first..count.min(first + BATCH) {

@@ -32,7 +32,7 @@ pub trait Target: Send + Sync {
     /// the sink's usual headers, and are acknowledged at the same level.
     async fn send_bare(&self, count: usize, body: &[u8]) -> Result<()>;
 
-    /// Sends one message to a queue, as another producer.
+    /// Sends one message to a queue, as a producer other than postbox would: without the relay's headers.
     async fn send_foreign(&self, _: &Foreign) -> Result<()> {
         bail!("{} is not a queue", self.topic())
     }
@@ -57,10 +57,12 @@ impl Foreign {
 
 /// Recovers an event from a broker's headers and body, as the manual tells consumers to.
 pub fn decode(mut headers: BTreeMap<String, String>, body: &[u8]) -> Result<Received> {
+    // A sink packs the headers that its broker cannot carry into one JSON object.
     if let Some(packed) = headers.remove("postbox_headers") {
         headers.extend(serde_json::from_str::<BTreeMap<String, String>>(&packed)?);
     }
 
+    // A sink sets this header if its broker cannot carry the payload as it is. With `empty`, the body is a placeholder.
     let body = match headers.get("postbox_encoding").map(String::as_str) {
         None => body.to_vec(),
         Some("base64") => BASE64_STANDARD.decode(body)?,

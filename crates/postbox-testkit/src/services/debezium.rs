@@ -45,6 +45,7 @@ impl DebeziumSetup {
         command.extend(["-cp".into(), format!("{}/*", jars.display())]);
         command.push("org.apache.kafka.connect.cli.ConnectStandalone".into());
 
+        // `ConnectStandalone` takes the worker's file first, and then one file per connector.
         for (n, text) in [&worker].into_iter().chain(&self.connectors).enumerate() {
             let file = folder.join(format!("configuration-{n}"));
             fs::write(&file, text)?;
@@ -99,6 +100,7 @@ impl Debezium {
     /// Fails if the worker does not exit cleanly.
     pub fn stop(mut self) -> Result<()> {
         let code = self.server.end("TERM")?;
+        // A JVM that shuts down cleanly on SIGTERM exits with 143, not with 0.
         ensure!(code == EXIT_ON_SIGTERM, "Debezium exited with code {code}:\n{}", self.server.log_tail());
         self.server.finish()
     }

@@ -23,6 +23,7 @@ const PROXIES: usize = 8;
 /// The shared broker without authentication. Its address lists the port of the ordinary listener, followed by
 /// [`PROXIES`] pairs of a listener's port and its proxy's port.
 pub(crate) static PLAINTEXT: Shared = Shared::new("Kafka", || {
+    // The two ports in the middle are used only with SASL.
     let own @ [port, _, _, controller] = free_ports()?;
     let proxied: [u16; 2 * PROXIES] = free_ports()?;
 
@@ -120,6 +121,8 @@ impl Kafka {
         Ok(nodes)
     }
 
+    /// Writes the files of node `id` in a cluster of `brokers`, without starting it. `voters` is `controller.quorum.voters`,
+    /// from which the scripts also take the node's controller port.
     fn prepare(options: &KafkaOptions, id: usize, ports: [u16; 4], voters: &str, brokers: u16) -> Result<Kafka> {
         let jars = jars()?;
         let folder = cache::server_folder()?;
@@ -174,6 +177,7 @@ impl Kafka {
         let address = PLAINTEXT.address()?;
         loop {
             for &[port, proxy] in address.ports[1..].as_chunks().0 {
+                // A file lock also excludes the tests of other processes, which share this broker.
                 let lock = File::create(address.folder.join(format!("{port}.lock")))?;
                 match lock.try_lock() {
                     Ok(()) => {
@@ -196,6 +200,7 @@ impl Kafka {
         address
     }
 
+    /// A handle to a broker that is already running, from the address that `share` returned.
     pub(super) fn attach(address: &Address, has_sasl: bool) -> Kafka {
         let auth_ports = has_sasl.then(|| [address.ports[1], address.ports[2]]);
         Kafka { server: Supervisor::attach(address), port: address.ports[0], auth_ports, proxy: None, brokers: 1 }
@@ -306,7 +311,7 @@ impl Kafka {
         self.launch()
     }
 
-    /// A port without TLS for admin requests, and the user and password if that port requires a login.
+    /// A port without TLS for admin requests, and the superuser of `resources/sasl.sh` if that port requires a login.
     fn admin_endpoint(&self) -> (u16, Option<(&'static str, &'static str)>) {
         match self.auth_ports {
             Some([port, _]) => (port, Some(("admin", "admin-secret-plain"))),

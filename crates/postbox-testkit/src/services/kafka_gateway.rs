@@ -44,6 +44,7 @@ pub(super) fn start(port: u16, broker_port: u16, folder: &Path) -> Result<()> {
 /// The logins that the gateway with this folder has recorded.
 pub(super) fn logins(folder: &Path) -> Vec<Login> {
     let text = fs::read_to_string(folder.join(LOGINS)).expect("the gateway creates the file");
+    // The gateway may still be writing the last line.
     let complete = text.split_inclusive('\n').filter(|line| line.ends_with('\n'));
     complete.map(|line| serde_json::from_str(line).expect("each line is a login")).collect()
 }
@@ -87,6 +88,7 @@ fn intercept(request: &[u8]) -> Option<(Login, Vec<u8>)> {
     let (header, body) = request.split_at_checked(10 + usize::from(u16::from_be_bytes(client_id_length)))?;
     let message = std::str::from_utf8(body.get(4..)?).ok()?;
 
+    // In RFC 7628, the byte 1 separates the fields: a GS2 header, the token, and then the extensions.
     let mut fields = message.split('\u{1}').skip(1).filter(|field| !field.is_empty());
     let sent = fields.next()?.strip_prefix("auth=Bearer ")?;
     // A JWT has its claims in the second of three parts. An MSK token has only one part.
@@ -94,6 +96,7 @@ fn intercept(request: &[u8]) -> Option<(Login, Vec<u8>)> {
     let token = String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()?;
 
     let is_msk = token.starts_with("https://kafka.");
+    // `admin` is the JWT's subject, which Kafka takes as the user, and `msk` is the token's id.
     let forwarded = if is_msk { message.replace(sent, &unsecured_jwt("admin", "msk")) } else { message.into() };
     let login = Login { token, extensions: fields.map(String::from).collect() };
     Some((login, [header, &with_length(forwarded.as_bytes())].concat()))

@@ -25,7 +25,7 @@ impl OauthKafka {
         static ATTACHED: OnceLock<OauthKafka> = OnceLock::new();
         ATTACHED.get_or_init(|| {
             let address = SHARED.address().expect("no shared broker");
-            // The first three ports are those of any broker with SASL. `start` appends the other two.
+            // `true` attaches to a broker with SASL, which has three ports. `start` appends the other two.
             let kafka = Kafka::attach(&address, true);
             OauthKafka { kafka, plaintext_port: address.ports[3], gateway_port: address.ports[4] }
         })
@@ -36,6 +36,8 @@ impl OauthKafka {
                             unsecuredLoginStringClaim_sub=\"admin\";";
 
         let ports @ [tls, sasl, plaintext, controller] = free_ports()?;
+        // The gateway is a proxy that records logins. The broker listens behind it, but advertises the proxy's port, so that
+        // clients do not bypass the proxy after they have fetched the metadata.
         let [gateway, behind_gateway] = free_ports()?;
         let listeners = |gateway: u16| {
             let ports = [("SASL_SSL", tls), ("SASL_PLAINTEXT", sasl), ("PLAINTEXT", plaintext), ("GATEWAY", gateway)];

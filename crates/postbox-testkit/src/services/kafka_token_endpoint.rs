@@ -100,6 +100,7 @@ fn serve(mut client: TcpStream, port: u16, state: &Mutex<State>) -> io::Result<(
     let is_grant = is_token_request && is_form && field("grant_type") == Some("client_credentials");
 
     let mut state = lock(state);
+    // OAuth 2.0 form-encodes the id and the secret even in a Basic header, so one comparison serves both ways to send them.
     let expected = format!("{}:{}", form_encode(&state.client_id), form_encode(&state.secret));
     let (status, body) = if is_grant && credentials == expected {
         state.issued += 1;

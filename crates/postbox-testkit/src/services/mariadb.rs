@@ -54,7 +54,9 @@ impl MariaDb {
 
         let program = mysql.as_deref().unwrap_or("mariadbd");
         let port_option = format!("--port={port}");
+        // The name is short, because the path of a Unix socket is limited to about 100 bytes.
         let socket = format!("--socket={}", folder.join("s").display());
+        // MySQL's X plugin would listen on a fixed port. MariaDB's option makes it match accounts by IP address only.
         let product_option = if mysql.is_some() { "--mysqlx=OFF" } else { "--skip-name-resolve" };
         let rest = ["--user=root", "--bind-address=127.0.0.1", "--server-id=1", "--log-bin=b", product_option];
         let command = [program, "--no-defaults", &data, &tmp, &port_option, &socket].into_iter().chain(rest);
@@ -72,6 +74,7 @@ impl MariaDb {
     pub fn shared() -> &'static MariaDb {
         static ATTACHED: OnceLock<MariaDb> = OnceLock::new();
         ATTACHED.get_or_init(|| {
+            // The server may belong to another process of the test run, so this handle is built from its address.
             let address = SHARED.address().expect("no shared server");
             MariaDb { server: Supervisor::attach(&address), port: address.ports[0] }
         })

@@ -57,6 +57,7 @@ impl PgBouncer {
     /// # Errors
     /// See [`PgBouncer::start`].
     pub fn start_rotating(server_port: u16) -> Result<PgBouncer> {
+        // A lone client would open only one session, so `min_pool_size` provides others to rotate through.
         let lines = "server_round_robin = 1\nmin_pool_size = 3\nserver_login_retry = 1";
         PgBouncer::start_with_settings(server_port, "transaction", lines)
     }
@@ -86,11 +87,14 @@ impl PgBouncer {
         writeln!(text, "{lines}")?;
         std::fs::write(&settings, text)?;
 
+        // PgBouncer refuses to run as root.
         let mut command: Vec<String> = as_ordinary_user().iter().map(ToString::to_string).collect();
         command.extend([program()?.into(), settings.display().to_string()]);
         let mut server = Supervisor::new(ServerSpec { name: "PgBouncer".into(), command, folder, env: Vec::new() })?;
         chown_to_server_user(server.folder())?;
 
+        // The closure tests for readiness. `wire::postgres` takes no password, so an open port must suffice if one is
+        // required.
         server.start(|| match password {
             Some(_) => std::net::TcpStream::connect(("127.0.0.1", port)).is_ok(),
             None => wire::postgres(port, "postgres", "SELECT 1").is_ok(),
@@ -112,6 +116,7 @@ impl PgBouncer {
     /// See [`PgBouncer::execute`].
     pub fn leftovers(&self, database: &str) -> Result<Vec<String>> {
         let mut found = BTreeSet::new();
+        // Each query sees only its own session. The pool rotates, so these queries go round even a full pool twice.
         for _ in 0..2 * POOL_SIZE {
             found.extend(self.execute(database, LEFTOVERS)?.into_iter().flatten().flatten());
         }

@@ -40,6 +40,7 @@ impl PgVersion {
     }
 }
 
+// 65534 is the id of the user `nobody` and of its group.
 const NAMESPACE: &[&str] = &["unshare", "--user", "--map-user=65534", "--map-group=65534"];
 const NOBODY: &[&str] = &["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];
 
@@ -145,10 +146,12 @@ impl Postgres {
         let mut server = Postgres::prepare(version, port, &options)?;
 
         let data = server.folder().join("data");
+        // SIGINT requests PostgreSQL's fast shutdown, which does not wait for clients to disconnect.
         self.server.end("INT")?;
         cache::run(Command::new("cp").arg("-a").arg(self.folder().join("data")).arg(&data), "check for a full disk")?;
         self.restart()?;
 
+        // `pg_basebackup` leaves out the primary's replication slots too.
         std::fs::remove_dir_all(data.join("pg_replslot"))?;
         std::fs::create_dir(data.join("pg_replslot"))?;
         std::fs::write(data.join("standby.signal"), "")?;

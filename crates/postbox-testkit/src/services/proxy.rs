@@ -198,6 +198,7 @@ impl Shared {
             }
 
             if state.mode == Mode::Refuse {
+                // Only a port without a listener gives clients "connection refused".
                 drop(listener);
                 let Some(reopened) = self.refuse(state, port) else { return };
                 listener = reopened;
@@ -250,6 +251,7 @@ impl Shared {
         let mut buffer = vec![0; 64 << 10];
         let mut requests = Requests::default();
         loop {
+            // An error counts as a close. A close passes through `apply_mode` too, so that `Silent` can hold it back.
             let n = from.read(&mut buffer).unwrap_or(0);
             if side == Side::Client {
                 for api_key in requests.api_keys(&buffer[..n]) {

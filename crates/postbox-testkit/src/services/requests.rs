@@ -37,6 +37,7 @@ impl Requests {
             let &[a, b, c, d, key_high, key_low] = &self.header[..] else { return api_keys };
             let length = u32::from_be_bytes([a, b, c, d]) as usize;
             api_keys.push(u16::from_be_bytes([key_high, key_low]));
+            // The length includes the API key, which was consumed with the header.
             self.body_remaining = length.saturating_sub(API_KEY_BYTES);
             self.header.clear();
         }

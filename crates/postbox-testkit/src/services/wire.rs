@@ -49,10 +49,12 @@ pub fn postgres(port: u16, database: &str, sql: &str) -> Result<Vec<Vec<Option<S
     let mut stream = connect(port)?;
 
     let startup = format!("user\0postgres\0database\0{database}\0client_encoding\0UTF8\0\0");
+    // A message's length includes its own four bytes. Here it also covers the four of the protocol version.
     let mut packet = u32::try_from(startup.len() + 8)?.to_be_bytes().to_vec();
     packet.extend_from_slice(&POSTGRES_PROTOCOL.to_be_bytes());
     packet.extend_from_slice(startup.as_bytes());
 
+    // No password is exchanged, so the query can follow at once. Its length includes the terminating zero byte.
     packet.push(QUERY);
     packet.extend_from_slice(&u32::try_from(sql.len() + 5)?.to_be_bytes());
     packet.extend_from_slice(sql.as_bytes());
@@ -64,6 +66,7 @@ pub fn postgres(port: u16, database: &str, sql: &str) -> Result<Vec<Vec<Option<S
     let mut ready = 0;
     // The server sends ReadyForQuery twice: after startup and after the query.
     while ready < 2 {
+        // The header is a type byte and the length.
         let head = match read_vec(&mut stream, 5) {
             Ok(head) => head,
             Err(_) if error.is_some() => break, // the server rejected the startup and closed the connection
@@ -122,6 +125,7 @@ impl KafkaWire {
             let mut body = Vec::new();
             write_string(&mut body, "PLAIN");
             let response = wire.request(SASL_HANDSHAKE, 1, &body)?;
+            // Both SASL responses begin with a two-byte error code, which is zero on success.
             ensure!(response.starts_with(&[0, 0]), "the broker does not offer SASL/PLAIN");
 
             let token = format!("\0{user}\0{password}");
@@ -158,7 +162,7 @@ impl KafkaWire {
         replicas: u16,
         settings: &[(&str, &str)],
     ) -> Result<()> {
-        let mut body = 1_u32.to_be_bytes().to_vec();
+        let mut body = 1_u32.to_be_bytes().to_vec(); // one topic
         write_string(&mut body, name);
         body.extend_from_slice(&partitions.to_be_bytes());
         body.extend_from_slice(&replicas.to_be_bytes());
@@ -182,12 +186,13 @@ impl KafkaWire {
     /// Whether this broker serves the partition as its leader.
     pub(super) fn leads(&mut self, topic: &str, partition: u32) -> Result<bool> {
         let mut body = (-1_i32).to_be_bytes().to_vec(); // a client, not a replica
-        body.extend_from_slice(&1_u32.to_be_bytes());
+        body.extend_from_slice(&1_u32.to_be_bytes()); // one topic
         write_string(&mut body, topic);
-        body.extend_from_slice(&1_u32.to_be_bytes());
+        body.extend_from_slice(&1_u32.to_be_bytes()); // one partition
         body.extend_from_slice(&partition.to_be_bytes());
         body.extend_from_slice(&(-1_i64).to_be_bytes()); // the latest offset
 
+        // Only the leader answers a client's request for offsets without an error.
         let response = self.request(LIST_OFFSETS, 1, &body)?;
         let mut rest = response.get(4..).context("truncated Kafka response")?; // one topic
         read_string(&mut rest)?;
@@ -197,7 +202,7 @@ impl KafkaWire {
 
     /// Grants `user` the Describe permission on a topic, or Write (which implies Describe) if `write` is set.
     pub(super) fn allow(&mut self, user: &str, topic: &str, write: bool) -> Result<()> {
-        let mut body = 1_u32.to_be_bytes().to_vec();
+        let mut body = 1_u32.to_be_bytes().to_vec(); // one ACL
         body.push(2); // resource type: topic
         write_string(&mut body, topic);
         body.push(3); // pattern type: literal
@@ -211,6 +216,7 @@ impl KafkaWire {
         Ok(())
     }
 
+    /// Sends a request in the given version of its API, and returns the response without its leading correlation id.
     fn request(&mut self, api: u16, version: u16, body: &[u8]) -> Result<Vec<u8>> {
         let mut request = Vec::new();
         request.extend_from_slice(&api.to_be_bytes());

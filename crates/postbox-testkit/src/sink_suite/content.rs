@@ -3,6 +3,7 @@
 //! A rule is a test that every sink (the relay's connector for a broker) must pass. The message "a2" is the second of the
 //! key (aggregate id) `a`. `send_ok` asserts that each send succeeds. `assert_order` asserts that exactly the given
 //! messages arrived, with each key's first deliveries in order.
+//! `sole_delivery` asserts that a message arrived exactly once.
 
 use super::helpers::*;
 use super::{Destination, Harness};
@@ -15,6 +16,7 @@ pub async fn bodies_arrive_byte_for_byte<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
 
+    // These bodies reveal a sink that parses and rewrites JSON, or that treats bytes as UTF-8.
     let mut bodies: Vec<Vec<u8>> =
         ["9007199254740993", "1e400", "-0.0", r#""\u0000\ud800""#, "null", r#""""#, "\"🐘 é\""]
             .iter()
@@ -82,6 +84,7 @@ pub async fn headers_arrive_or_are_rejected<H: Harness>(harness: &H) {
         with("g", &[("x-break", b"a\r\nx-injected: b")]),
         with("h", &[("größe ☃", b"1")]),
     ];
+    // Ordinary messages come both before and after the unusual ones, so that a rejection's effect on either side shows.
     let sent = [&plain[..2], &unusual[..], &plain[2..]].concat();
 
     let outcomes = send(&sink, &sent).await;
@@ -106,6 +109,7 @@ pub async fn headers_arrive_or_are_rejected<H: Harness>(harness: &H) {
     assert_eq!(all.len(), accepted, "a rejected message must not arrive");
 }
 
+/// Without `exactly`, the sink may have renamed or encoded the headers, so only injection is checked.
 fn assert_headers(arrived: &[(String, Vec<u8>)], message: &Message, exactly: bool) {
     assert!(!arrived.iter().any(|(name, _)| name.contains("injected")), "a header value injected another header");
     for (name, _) in message.headers.iter() {
@@ -148,6 +152,7 @@ pub async fn only_the_oversized_message_is_rejected<H: Harness>(harness: &H) {
     let large = vec![b'x'; max + 1];
     let small = vec![b'x'; max / 2];
 
+    // The second message is oversized. It first has a key of its own, and then shares the key of its neighbours.
     for keys in [["a", "b", "c", "d"], ["e", "e", "e", "f"]] {
         let bodies = [&b"1"[..], &large, b"3", &small];
         let sent: Vec<_> = keys.iter().zip(bodies).map(|(key, body)| message(&to, key, Some(body))).collect();
@@ -160,6 +165,7 @@ pub async fn only_the_oversized_message_is_rejected<H: Harness>(harness: &H) {
             assert_eq!(outcomes[i], Ok(()), "message {i} must succeed despite the oversized message");
         }
 
+        // `send` splits the messages by the sink's limits. `Behind` applies only within the oversized message's batch.
         let shares_batch = batches(sink.limits(), &sent[..3]).last().is_some_and(|batch| batch.len() > 1);
         let shares_key = keys[2] == keys[1];
         if shares_key && sink.limits().keeps_key_order && shares_batch {

@@ -24,6 +24,7 @@ pub async fn messages_arrive_once_and_in_order<H: Harness>(harness: &H) {
     for message in &sent {
         let arrived = sole_delivery(&all, message);
         assert_eq!(arrived.body.as_deref(), message.body());
+        // Not every destination passes the message key on to its consumers.
         if destination.capabilities().keyed {
             assert_eq!(arrived.key, message.event.aggregate_id());
         }
@@ -35,15 +36,18 @@ pub async fn calls_keep_the_order_of_a_key<H: Harness>(harness: &H) {
     let destination = harness.destination().await;
     let sink = destination.sink().await;
     let limits = sink.limits();
+    // There is one key for each concurrent batch. `messages` takes a name's first letter as its key, which allows 26.
     let keys: Vec<String> = ('a'..='z').map(String::from).take(limits.in_flight_max.min(26)).collect();
 
-    // Without `keeps_key_order`, a key's calls never overlap, so more rounds would only keep a slow emulator busy.
+    // `keeps_key_order` is the sink's promise to keep a key's order even across concurrent batches. Without it, a key's
+    // calls never overlap, so more rounds would only keep a slow emulator busy.
     let rounds = if limits.keeps_key_order { 10 } else { 3 };
 
     let mut sent = Vec::new();
     for round in 1..=rounds {
         let for_key = |key: &String| messages(&destination.name(), &format!("{key}{round}"));
         // With `keeps_key_order`, every batch contains every key. Otherwise concurrent batches must not share a key.
+        // Names can repeat within a round, but each message gets a new event id, by which the order is checked.
         let for_all_keys = || keys.iter().flat_map(for_key).collect::<Vec<_>>();
         let batches: Vec<Vec<_>> = if limits.keeps_key_order {
             (0..limits.in_flight_max).map(|_| for_all_keys()).collect()

@@ -32,6 +32,7 @@ pub(super) fn message(to: &str, key: &str, body: Option<&[u8]>) -> Message {
         headers: "{}",
         ..EventParts::default()
     });
+    // `body: None` sends the event's payload as it is.
     Message { event, destination: to.into(), headers: Headers::default(), body: None }
 }
 
@@ -46,6 +47,7 @@ pub(super) fn batches(limits: Limits, messages: &[Message]) -> Vec<Vec<Message>>
     for message in messages {
         let fits = batches.last().is_some_and(|batch| {
             let bytes: usize = batch.iter().map(Message::bytes).sum();
+            // As in the engine, a sink that does not keep a key's order gets only one message of that key at a time.
             let keeps_order = limits.keeps_key_order || batch.iter().all(|m| m.event.key() != message.event.key());
             let has_room = batch.len() < limits.batch_max && bytes + message.bytes() <= limits.bytes_max;
             has_room && keeps_order
@@ -136,6 +138,7 @@ pub(super) async fn received_each(destination: &impl Destination, messages: &[Me
         if messages.iter().all(|m| all.iter().any(|r| r.event_id == m.event.event_id())) {
             return all;
         }
+        // Duplicates have made up the count, so wait for one more delivery.
         at_least = all.len() + 1;
     }
 }

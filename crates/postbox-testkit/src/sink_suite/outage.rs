@@ -32,6 +32,7 @@ pub async fn a_check_sends_no_message<H: Harness>(harness: &H) {
         assert!(diagnostics.iter().any(|c| c.contains(&missing)), "diagnostics must name {missing}: {diagnostics:?}");
     }
 
+    // A real message gives the reader something to wait for. Anything that the checks had sent would arrive as well.
     let sent = messages(&destination.name(), "a1");
     send_ok(&sink, &sent).await;
     let all = received(&destination, 1).await;
@@ -51,6 +52,7 @@ pub async fn an_outage_is_never_success_and_loses_nothing<H: Harness>(harness: &
     send_ok(&sink, &sent[..3]).await;
 
     destination.down().await;
+    // The first round may only discover that the connection is broken. The second tests a sink that already knows it.
     for _ in 0..2 {
         for batch in batches(sink.limits(), &sent[3..]) {
             // The relay treats a send that times out as having an unknown outcome.
@@ -93,6 +95,7 @@ pub async fn a_dropped_send_acknowledges_nothing<H: Harness>(harness: &H) {
         let names: Vec<_> = (1..=5).flat_map(|i| ["a", "b"].map(|key| format!("{key}{round}_{i}"))).collect();
         let round_messages = messages(&destination.name(), &names.join(" "));
         for batch in batches(sink.limits(), &round_messages) {
+            // The round sets how far the send gets: a few polls, and in most rounds 100 microseconds times its square.
             let _ = cancel_midway(sink.send(&batch), round, Duration::from_micros(100)).await;
             send_until_done(&sink, &batch).await;
         }

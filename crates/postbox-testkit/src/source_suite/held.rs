@@ -35,6 +35,7 @@ pub async fn a_retry_keeps_its_backoff_and_attempts<H: Harness>(harness: &H) {
     assert_eq!((name(&retried[0]), retried[0].attempts, retried[0].replay), ("a1".into(), 3, false));
     assert_eq!(retried[0].failing, BACKOFF, "the backoff must count as time spent failing");
 
+    // An outage uses no attempt, so the count stays at 3.
     let outage = [verdict(&retried[0], retry(Duration::from_millis(50), 3))];
     settle(&source, &outage).await;
     let retried = take(&source, 1).await;
@@ -84,6 +85,7 @@ pub async fn events_behind_a_retry_wait_for_it<H: Harness>(harness: &H) {
     write(&outbox, "a1 b1 a2 b2 a3").await;
     let source = open(&outbox, ONE).await;
 
+    // The failures hit a key's first event, events queued behind others, and one written later. There are 13 events in all.
     let mut failures_left = HashMap::from([("a1", 3), ("a3", 2), ("b2", 1), ("a6", 1)]);
     let mut published = Vec::new();
     for later in ["a4 b3", "c1", "a5 a6", "b4 c2", "a7"] {
@@ -142,6 +144,7 @@ pub async fn a_retry_blocks_its_key_after_a_restart<H: Harness>(harness: &H) {
     let source = open(&outbox, ONE).await;
     outbox.write(&[Draft { delay: Some(DELAY), ..draft("a1") }, draft("a2")], End::Commit).await;
     let taken = take(&source, 1).await;
+    // `LEASE` is ten minutes, so this retry never becomes due during the rule.
     settle(&source, &[verdict(find(&taken, "a2"), retry(LEASE, 1))]).await;
 
     // a1 becomes due during this claim and queues behind a2.
@@ -159,6 +162,7 @@ pub async fn a_retry_blocks_its_key_after_a_restart<H: Harness>(harness: &H) {
 }
 
 /// With the `skip` policy, a key continues past a dead event. The dead event is not claimed again.
+/// `ONE` and `TWO` both have this policy.
 pub async fn a_dead_event_frees_its_key_under_skip<H: Harness>(harness: &H) {
     let outbox = harness.outbox().await;
     write(&outbox, "a1 a2 b1").await;
@@ -269,6 +273,7 @@ pub async fn overdue_events_are_claimed_in_due_time_order<H: Harness>(harness: &
 
     publish_next(&source, 1).await;
     source.release().await.expect("`release` failed");
+    // Wait until a second after the last event, a1, is due.
     tokio::time::sleep((DELAY + second * 7).saturating_sub(written.elapsed())).await; // the schedule
 
     let source = open(&outbox, TWO).await;
@@ -295,6 +300,7 @@ pub async fn a_blocked_key_with_a_backlog_does_not_starve_other_keys<H: Harness>
     // Start the backoff after the writes, so that slow writes cannot use it up.
     settle(&source, &[verdict(&taken[0], retry(Duration::from_secs(8), 1))]).await;
     let mut seen = Vec::new();
+    // Each of the six chunks was followed by one event of `b`.
     while of_key(&seen, "b").len() < 6 {
         let taken = claim(&source).await;
         publish(&source, &taken).await;
@@ -320,6 +326,8 @@ pub async fn held_events_are_claimed_in_order_within_the_byte_limit<H: Harness>(
     let first = take(&source, 1).await;
     settle(&source, &[verdict(&first[0], retry(BACKOFF, 1))]).await;
 
+    // The sizes are far below, above and just below the claim's limit. "a0" only supplies the key, and the payload's bytes
+    // identify the event.
     let sizes = [10, 200_000, 20, 90_000];
     let large = |n: usize| Draft { payload: Payload::Binary(vec![n as u8; sizes[n % 4]]), ..draft("a0") };
     outbox.write(&(2..=MANY).map(large).collect::<Vec<_>>(), End::Commit).await;
@@ -335,6 +343,7 @@ pub async fn held_events_are_claimed_in_order_within_the_byte_limit<H: Harness>(
         seen.extend(taken.iter().map(|c| c.event.payload().map(|p| p[0])));
     }
 
+    // The payload of a1 is the JSON text `1`, and the others are binary.
     let wanted = (1..=MANY).map(|n| Some(if n == 1 { b'1' } else { n as u8 }));
     assert!(seen.iter().copied().eq(wanted), "{seen:?}");
     assert_remaining(&outbox, &source, &[]).await;

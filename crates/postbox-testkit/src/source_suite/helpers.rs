@@ -21,6 +21,7 @@ pub(super) const LEASE_SHORT: Duration = Duration::from_secs(2);
 
 pub(super) const LIMIT: ClaimLimit = ClaimLimit { events_max: 1000, bytes_max: 16 << 20 };
 
+// Two relays that compete for the same stream. With `Skip`, a dead event does not block its aggregate's later events.
 pub(super) const ONE: Setup = Setup { relay: "one", stream: "main", lease: LEASE, policy: DeadPolicy::Skip };
 pub(super) const TWO: Setup = Setup { relay: "two", ..ONE };
 
@@ -114,6 +115,7 @@ pub(super) fn dead(attempts: u32) -> Verdict {
 }
 
 pub(super) async fn try_settle(source: &impl Source, settlements: &[Settlement]) -> Result<(), SourceError> {
+    // The instant stands for the time of the send, which a source uses only for tracing events.
     timeout(wait_timeout(), source.settle(settlements, Instant::now())).await.expect("`settle` timed out")
 }
 
@@ -152,8 +154,10 @@ pub(super) async fn publish_until(source: &impl Source, last: &str) -> Vec<Strin
 /// Asserts that only the events in `left` remain to be claimed. Writes a sentinel event, then expects exactly the
 /// sentinel and those events, in any order.
 pub(super) async fn assert_remaining<O: Outbox>(outbox: &O, source: &O::Source, left: &[&str]) {
+    // A claim waits until there are events, so only a later event can show that nothing else is left.
     write(outbox, "z1").await;
     let mut seen = publish_until(source, "z1").await;
+    // Order holds only within a key, so the sentinel may have come before some events of `left`.
     while seen.len() <= left.len() {
         let taken = claim(source).await;
         publish(source, &taken).await;

@@ -39,6 +39,7 @@ enum NextVerdict {
     Release,
 }
 
+/// Only generates and shrinks the steps. Any step is valid at any time, so it has no state, and `run` keeps the `Model`.
 struct Steps;
 
 impl ReferenceStateMachine for Steps {
@@ -71,6 +72,7 @@ pub async fn any_history_keeps_the_order_and_loses_nothing<H: Harness>(harness: 
     let config = Config { cases: HISTORIES, max_shrink_iters: 200, failure_persistence: None, ..Config::default() };
     let histories = Steps::sequential_strategy(1..25);
 
+    // proptest's runner is synchronous. It catches a failed assertion in `run`, and then shrinks the history.
     let result = block_in_place(|| {
         TestRunner::new(config).run(&histories, |((), steps, _)| {
             Handle::current().block_on(run(harness, &steps));
@@ -82,7 +84,8 @@ pub async fn any_history_keeps_the_order_and_loses_nothing<H: Harness>(harness: 
     }
 }
 
-/// For each key, one flag per committed event: true once the event is published or dead.
+/// For each key, one flag per committed event: true once the event is published or dead. Both relays have the policy
+/// `Skip`, so a dead event does not block its key.
 #[derive(Default)]
 struct Model(BTreeMap<String, Vec<bool>>);
 
@@ -110,6 +113,7 @@ async fn run<H: Harness>(harness: &H, steps: &[Step]) {
     for step in steps {
         match step {
             Step::Write(keys, end) => write_step(&outbox, keys, *end, &mut model).await,
+            // A claim waits until there are events. So this step is skipped, and the second claim below has a timeout.
             Step::ClaimAndSettle { .. } if !model.has_pending() => {}
             Step::ClaimAndSettle { twice, published, then } => {
                 let mut in_flight = claim(&source).await;
@@ -128,6 +132,7 @@ async fn run<H: Harness>(harness: &H, steps: &[Step]) {
         }
     }
 
+    // Publish all that is left. If the source has lost an event, `claim` times out and fails the test.
     while model.has_pending() {
         let in_flight = claim(&source).await;
         settle(&source, &verdicts_for(&in_flight, &[usize::MAX; 3], NextVerdict::Release, &mut model)).await;

@@ -41,12 +41,13 @@ pub async fn a_lease_is_exclusive_until_released<H: Harness>(harness: &H) {
         }
     }
     assert_eq!(publish_until(&first, "a2").await, sequence("a", 2));
-    drop(first);
+    drop(first); // like a crash: the lease is not released
 
     timeout(wait_timeout(), second.acquire()).await.expect("the takeover timed out").expect("the takeover failed");
     timeout(wait_timeout(), second.release()).await.expect("`release` timed out").expect("`release` failed");
     second.release().await.expect("`release` must be idempotent");
 
+    // The second relay's lease was `LEASE`, ten minutes, so only its release can explain a quick handover.
     let start = Instant::now();
     let third = open(&outbox, Setup { relay: "three", ..ONE }).await;
     assert!(start.elapsed() < LEASE / 4, "handing over a released lease of {LEASE:?} took {:?}", start.elapsed());
@@ -94,6 +95,7 @@ pub async fn a_lost_lease_settles_nothing<H: Harness>(harness: &H) {
     assert_eq!(refused.kind, SourceErrorKind::LeaseLost, "{refused}");
 
     let taken = take(&second, 4).await;
+    // The seven attempts in the refused verdicts must not have been stored.
     assert!(taken.iter().all(|c| c.attempts == 0));
     assert_eq!(of_key(&names(&taken), "a"), sequence("a", 2));
 
@@ -122,6 +124,7 @@ pub async fn a_stop_while_acquiring_persists_no_stale_state<H: Harness>(harness:
     publish_until(&second, "a3").await;
     second.release().await.expect("`release` failed");
 
+    // Each step cancels `acquire` at another stage. `release` then has the chance to write what is left of the old term.
     for step in 0..24 {
         let _ = cancel_midway(first.acquire(), step, Duration::from_micros(100)).await;
         timeout(wait_timeout(), first.release()).await.expect("`release` timed out").expect("`release` failed");
@@ -129,6 +132,7 @@ pub async fn a_stop_while_acquiring_persists_no_stale_state<H: Harness>(harness:
 
     drop(first);
     let third = open(&outbox, Setup { relay: "three", ..ONE }).await;
+    // A stale cursor would make the events that the second relay has published claimable again.
     assert_remaining(&outbox, &third, &[]).await;
 }
 
@@ -149,7 +153,8 @@ pub async fn a_repeated_settle_changes_nothing<H: Harness>(harness: &H) {
     let again = take(&source, 1).await;
     assert_eq!((name(&again[0]), again[0].attempts), ("b1".into(), 1));
 
-    settle(&source, &verdicts).await; // uses b1's old ticket while b1 is in flight under a new ticket
+    // A ticket identifies one claim of an event. This uses b1's old ticket while b1 is in flight under a new one.
+    settle(&source, &verdicts).await;
     publish(&source, &again).await;
     publish(&source, &again).await;
     settle(&source, &verdicts).await;

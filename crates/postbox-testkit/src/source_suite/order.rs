@@ -99,6 +99,7 @@ pub async fn a_dropped_claim_loses_nothing<H: Harness>(harness: &H) {
         written += 1;
         write(&outbox, &format!("a{written} b{written}")).await;
         let limit = ClaimLimit { events_max: 3, ..LIMIT };
+        // `cancel_midway` varies the polls and the wait with `step`, so the claims are dropped at every stage of their work.
         if let Some(claimed) = cancel_midway(source.claim(limit), step, Duration::from_micros(5)).await {
             let claimed = claimed.expect("`claim` failed").events;
             if step % 3 == 0 {
@@ -130,6 +131,7 @@ pub async fn a_release_costs_no_attempt<H: Harness>(harness: &H) {
         settle(&source, &all).await;
     }
 
+    // A release must also keep a count that is not zero.
     let taken = take(&source, 3).await;
     let verdicts = [
         verdict(find(&taken, "a1"), Verdict::Published),
@@ -170,6 +172,7 @@ pub async fn a_crash_loses_nothing<H: Harness>(harness: &H) {
     for i in 1..=10 {
         write(&outbox, &format!("a{i} b{i} c{i} d{i} e{i}")).await;
     }
+    // Dropping the source without a release is the crash. The lease is short, because `TWO` may have to wait for its expiry.
     let source = open(&outbox, Setup { lease: LEASE_SHORT, ..ONE }).await;
     settle_mixed(&source, &take(&source, 50).await, None).await;
     drop(source);
@@ -186,6 +189,7 @@ pub async fn a_crash_loses_nothing<H: Harness>(harness: &H) {
 
         let seen = of_key(&seen, key);
         assert!(sequence(key, 11).ends_with(&seen), "key {key} has a gap or is out of order: {seen:?}");
+        // These are lower bounds, because settled events may be claimed again after a crash.
         let at_least = match key {
             "a" => 6,  // a1 to a5 were published
             "d" => 10, // d1 is dead

@@ -128,12 +128,14 @@ pub async fn long_names_are_not_truncated<H: Harness>(harness: &H) {
 
     let source = open(&outbox, ONE).await;
     let taken = take(&source, 2).await;
+    // The first event has failed one attempt and is due at once. The second must be released, because it is behind it.
     let failed = [verdict(&taken[0], retry(std::time::Duration::ZERO, 1)), verdict(&taken[1], Verdict::Release)];
     settle(&source, &failed).await;
 
     let mut again = claim(&source).await;
     assert_eq!(again[0].attempts, 1);
     publish(&source, &again).await;
+    // A source may return the second event with the retry, or only after the retry has succeeded.
     if again.len() == 1 {
         again.extend(take(&source, 1).await);
     }

@@ -2,6 +2,9 @@
 //!
 //! From a source, a relay claims (reads) events, and then settles each with a verdict. After `Verdict::Release`, the event
 //! can be claimed again. `Memory(None)` creates in-memory outboxes without a planted bug.
+//!
+//! A script gives each of the next calls one fault, and later calls pass. `Hold` blocks a call before it runs, and
+//! `DoThenHold` after it has run. `DoThenFail` runs the call, and then acts as if its response were lost.
 
 use crate::memory::Memory;
 use postbox_engine::{

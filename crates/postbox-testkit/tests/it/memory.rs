@@ -71,7 +71,7 @@ struct Stream {
     until: Option<Instant>,
     /// Each held row, with its due time.
     held: BTreeMap<HeldId, (HeldChange, Instant)>,
-    /// The number of admin operations.
+    /// The number of admin operations. It stays zero, because this outbox offers none.
     admin_operations: i64,
 }
 
@@ -161,6 +161,8 @@ impl MemoryLog {
         then.duration_since(self.db.started).as_micros() as i64
     }
 
+    /// The next events, or `None` at the end of the outbox. The page's `mark` is the cursor position after it, and `delays`
+    /// has the index and due time of each event that is not due yet.
     fn page(&self, limit: ClaimLimit) -> Option<LogPage<usize>> {
         let state = self.state();
         let mut lease_term = self.lease_term.lock().unwrap();
@@ -198,6 +200,7 @@ impl Log for MemoryLog {
         let stream = state.streams.entry(self.setup.stream).or_default();
         let now = Instant::now();
         let remaining = stream.until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now));
+        // Both epochs start at zero, before anyone has acquired the lease.
         let is_owner = stream.epoch > 0 && stream.epoch == self.lease_term.lock().unwrap().epoch;
         let has_other_owner = !remaining.is_zero() && !is_owner;
         if has_other_owner && !self.has(Bug::LeaseIgnored) {
@@ -228,6 +231,7 @@ impl Log for MemoryLog {
     }
 
     /// For each key whose later events must wait, reports its number of such held rows, and whether one of them blocks it.
+    /// `Log` requires that the rows in `known` are not counted.
     async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
         let mut state = self.state();
         let now = Instant::now();
@@ -265,6 +269,7 @@ impl Log for MemoryLog {
 
     async fn read(&self, limit: ClaimLimit) -> Result<LogPage<usize>, SourceError> {
         loop {
+            // Subscribing before the read ensures that no write is missed.
             let written = self.db.written.notified();
             if let Some(page) = self.page(limit) {
                 if self.has(Bug::ReadNotCancelSafe) {
@@ -280,6 +285,7 @@ impl Log for MemoryLog {
     async fn held(&self, query: &HeldQuery) -> Result<HeldPage, SourceError> {
         let mut state = self.state();
         let now = Instant::now();
+        // The engine claims the delayed events in its memory only up to `due_until`, so that none overtakes an earlier row.
         let mut page = HeldPage { due_until: self.micros(now), ..HeldPage::default() };
 
         let mut bytes = 0;
@@ -295,6 +301,7 @@ impl Log for MemoryLog {
             bytes += if is_ready { row.event.bytes() } else { 0 };
             let full = ready.len() >= query.limit.events_max || bytes > query.limit.bytes_max;
 
+            // The first event is returned even if it exceeds the limit, or it could never be claimed.
             if is_ready && (!full || ready.is_empty()) {
                 let attempts = if self.has(Bug::AttemptsForgotten) { 0 } else { row.attempts };
                 let held = HeldEvent {
@@ -311,6 +318,7 @@ impl Log for MemoryLog {
             }
         }
 
+        // Delayed events come first, by due time. The others keep their id order.
         page.events = HeldEvent::in_turn(ready);
         if page.next_due == Some(Duration::ZERO) {
             page.due_until = 0; // the page is full, and the omitted rows may have any due time
@@ -320,6 +328,7 @@ impl Log for MemoryLog {
 
     async fn record(&self, changes: &Changes<usize>) -> Result<(), SourceError> {
         let times: Vec<_> = self.state().events.iter().map(|(_, due)| *due).collect();
+        // A delayed event keeps the due time that its writer gave it. For other rows, `row.due` counts from now.
         let due = |row: &HeldChange| {
             let own = times[row.event.id() as usize - 1].filter(|_| row.state == HeldState::Delayed);
             own.unwrap_or_else(|| Instant::now() + row.due)
@@ -332,6 +341,7 @@ impl Log for MemoryLog {
             for row in &changes.held {
                 let changed_by_admin =
                     stream.held.get(&row.event.held_id()).is_some_and(|(known, _)| known.act != row.act);
+                // A newer admin operation overrides the relay's change, unless the event was published (`Done`).
                 if !changed_by_admin || row.state == HeldState::Done {
                     stream.held.insert(row.event.held_id(), (row.clone(), due(row)));
                 }

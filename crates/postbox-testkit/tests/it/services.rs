@@ -25,6 +25,7 @@ fn assert_postgres_restarts(version: PgVersion) {
 
     let major = "SELECT (current_setting('server_version_num')::integer / 10000)::text";
     assert_eq!(server.execute(name, major).unwrap(), [[Some(format!("{version:?}").replace('V', ""))]]);
+    // The testkit starts its servers with these two settings.
     let settings = "SELECT current_setting('max_prepared_transactions'), current_setting('wal_level')";
     assert_eq!(server.execute(name, settings).unwrap(), [[Some("20".into()), Some("logical".into())]]);
     let pid = server.pid();
@@ -39,6 +40,7 @@ fn assert_postgres_restarts(version: PgVersion) {
     assert_eq!(server.execute(name, "SELECT * FROM t").unwrap(), [[Some("kept".into()), None]]);
 
     let error = server.execute(name, "SELECT * FROM missing").unwrap_err().to_string();
+    // The error keeps its SQLSTATE, here that of `undefined_table`.
     assert!(error.contains("42P01"), "{error}");
 
     let folder = server.folder().to_path_buf();
@@ -89,6 +91,7 @@ fn kafka_topics_survive_a_crash_full_tier() {
 
     kafka.restart().unwrap();
     let again = kafka.create_topic("orders", 3, &[]).unwrap_err().to_string();
+    // Kafka's error 36 is `TOPIC_ALREADY_EXISTS`.
     assert!(again.contains("error 36"), "the topic must survive the crash: {again}");
 
     let folder = kafka.folder().to_path_buf();
@@ -98,6 +101,7 @@ fn kafka_topics_survive_a_crash_full_tier() {
 
 #[test]
 fn kafka_advertises_its_proxy() {
+    // Both are the same shared broker, each behind a proxy of its own.
     let kafka = Kafka::behind_proxy().unwrap();
     let other = Kafka::behind_proxy().unwrap();
     let proxy = kafka.proxy().unwrap();
@@ -177,6 +181,8 @@ fn the_processes_of_a_run_share_a_server() {
 
 #[test]
 fn a_port_stays_reserved_while_its_server_is_down() {
+    // `free_port` keeps a socket bound to the port. `TcpListener` can still bind it, because both set `SO_REUSEADDR`.
+    // The plain socket below does not set that option.
     let address = (Ipv4Addr::LOCALHOST, free_port().unwrap());
     for _ in 0..2 {
         drop(TcpListener::bind(address).unwrap()); // a server binds the port and exits

@@ -64,6 +64,7 @@ impl Harness for Memory {
 impl Destination for MemoryDestination {
     type Sink = MemorySink;
 
+    /// Declares a size limit, outages and a missing destination, so that the suite's rules for them apply.
     fn capabilities(&self) -> Capabilities {
         Capabilities {
             body_bytes_max: Some(BODY_MAX),
@@ -133,6 +134,7 @@ impl MemorySink {
 
         let mut all = self.store.received.lock().unwrap();
         match self.bug {
+            // The count stays at 2, so the third message and all later ones are acknowledged without being stored.
             Some(Bug::LosesOne) if all.len() == 2 => {}
             Some(Bug::Reverses) => all.insert(0, received),
             Some(Bug::SendsTwice) => all.extend([received.clone(), received]),
@@ -142,6 +144,8 @@ impl MemorySink {
         self.store.arrived.notify_waiters();
     }
 
+    /// A correct sink reports an outage as `Unavailable`, which pauses the stream and uses no attempt. `Failed` blames one
+    /// message and allows a retry, while `Rejected` is permanent.
     fn send_one(&self, message: &Message) -> Result<(), SendError> {
         let size = message.body().map_or(0, <[u8]>::len);
         if self.store.down.load(SeqCst) && !self.has(Bug::SuccessWhileDown) {
@@ -175,6 +179,8 @@ impl Sink for MemorySink {
         let mut refused = std::collections::HashSet::new();
         for message in batch {
             let key = message.event.key();
+            // Only a sink that keeps key order gets several messages of a key at once. It must not store those behind a
+            // refused one, because they would overtake it.
             let is_behind = self.keeps_key_order && refused.contains(&key);
             let outcome = if is_behind && !self.has(Bug::OvertakesRejected) {
                 Err(SendError::new(SendErrorKind::Behind, "behind a refused message"))
@@ -193,6 +199,7 @@ impl Sink for MemorySink {
             outcomes.pop();
         }
         if self.has(Bug::OversizedFailsBatch) && outcomes.iter().any(Result::is_err) {
+            // The rule first requires a number in the error. The "4" lets this bug reach the intended assertion.
             outcomes.fill(Err(SendError::new(SendErrorKind::Rejected, "one of 4 is too large")));
         }
         outcomes

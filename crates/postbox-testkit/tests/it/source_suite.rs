@@ -6,6 +6,7 @@
 use crate::memory::{Bug, Memory};
 use postbox_testkit::source_suite;
 
+// `None` plants no bug, so every rule must pass.
 source_suite!(Memory(None));
 
 crate::planted::planted! {
@@ -20,8 +21,10 @@ crate::planted::planted! {
         is caught by a_retry_survives_a_restart as "due after"
     forgotten_attempts: AttemptsForgotten
         is caught by a_retry_survives_a_restart as "left"
+    // A new lease term does not learn of the dead event, and so does not block its aggregate.
     held_rows_not_loaded: HeldNotLoaded
         is caught by a_dead_event_blocks_its_key_under_block as "left"
+    // The source skips the event after each page, so the rule waits for it in vain.
     a_skipped_event: ReadSkipsOne
         is caught by claims_respect_key_order_and_limits as "`claim` timed out"
     a_visible_rollback: RollbackVisible
@@ -30,6 +33,7 @@ crate::planted::planted! {
         is caught by a_dropped_claim_loses_nothing as "timed out waiting for events"
     an_ignored_delay: DelayIgnored
         is caught by a_delayed_event_does_not_block_its_key as "expected"
+    // This rule is a property test, and the text is from proptest's report.
     a_history_with_a_skipped_event: ReadSkipsOne
         is caught by any_history_keeps_the_order_and_loses_nothing as "minimal failing input"
     a_trimmed_payload: PayloadTrimmed

@@ -18,12 +18,13 @@ use postbox_testkit::unique_name;
 on_both!(a_reset_copy_runs_only_its_own_events the_original_is_not_reset);
 
 const CONFIG: &str = "[stream.main]\nsink = 'queue'\n[receive.billing]\nfrom = 'queue'\n";
+/// What `status` and `check` say about a copy, whose workers would otherwise apply the original's events again.
 const WAITING: &str = "workers get no events";
 
-/// The arguments of `dispatch` for a worker named `web-1`.
+/// The arguments of `dispatch`: the consumer, the worker's id, name and concurrency, its leases, `max` and `batch`.
 const WORKER: &str = "'billing', '00000000-0000-4000-8000-000000000001', 'web-1', 1, '{}', 1, 10";
 
-/// A site with a queued event, a pending one, a timer, and a position in a broker.
+/// A site with a queued event, a pending one, a timer (a delayed event), and a position in a broker.
 fn production(server: Server) -> Site {
     let site = Site::new(server);
     std::fs::write(site.folder.file("postbox.toml"), CONFIG).unwrap();
@@ -85,12 +86,14 @@ fn workers_wait_in_a_copy_until_the_rebase() {
         exited.stdout
     };
     let dispatch = format!("CALL postbox.dispatch({WORKER})");
+    // Workers get events through one of these three routines, depending on their version. None may return an event.
     assert_eq!(as_worker("SELECT * FROM postbox.take('billing')"), "");
     assert_eq!(as_worker(&dispatch), "[]\n");
     assert!(as_worker(&format!("CALL postbox.dispatch_leases({WORKER}, '{{}}')")).starts_with("[]|"));
 
     assert!(copy.postbox("status").contains(WAITING));
     assert_eq!(copy.folder.json(&["status", "--json"])[1]["is_copy"], true);
+    // `refused` asserts that a relay exits with these words. Without `--yes`, `rebase` only previews, and exits with 2.
     refused(&copy.folder, &["workers", "postbox rebase", "postbox reset-copy"]);
     copy.folder.run(&["rebase"]).failed_with(2, &["timers", "postbox reset-copy"]);
 
@@ -102,6 +105,7 @@ fn workers_wait_in_a_copy_until_the_rebase() {
 /// A database in another cluster often has the same oid.
 #[test]
 fn workers_wait_for_a_cursor_of_another_cluster_or_a_later_time() {
+    // `system_id` identifies the cluster. `since` is a snapshot, here with transaction ids that the server has not reached.
     for change in ["system_id = 7", "since = '4000000000:4000000000:'"] {
         let site = production(Server::Postgres);
         // The cursor is the relay's saved position in the outbox.
@@ -137,6 +141,7 @@ fn workers_continue_in_a_restored_database_that_only_consumes() {
     folder.ok(&["publish", "order", "1", "queued", "1"]);
     once(&folder, 0, 0);
 
+    // This database has no relay's cursor, by which workers would recognize a copy.
     assert_eq!(restore(&original, "").apply("billing"), "queued");
 
     let staging = restore(&original, "");
@@ -148,6 +153,7 @@ fn workers_continue_in_a_restored_database_that_only_consumes() {
     assert_eq!(staging.apply("billing"), "");
 }
 
+/// Neither a template on which no relay has run nor a dump without data has a cursor, so these clones need no rebase.
 #[test]
 fn the_clones_of_test_runners_work() {
     let server = Postgres::shared(PgVersion::installed());
@@ -172,6 +178,7 @@ fn a_reset_copy_runs_only_its_own_events(server: Server) {
     let original = production(server);
     let copy = restore(&original, "");
     let mut reset = vec!["reset-copy", &copy.database, "--why=refresh"];
+    // On MySQL, postbox cannot recognize a copy.
     if server == Server::MySql {
         reset.push("--unverified");
     }
@@ -194,6 +201,7 @@ fn a_reset_copy_runs_only_its_own_events(server: Server) {
     assert_eq!(copy.folder.json(&["status", "--json"])[0]["delayed"], 0);
     copy.postbox("check");
 
+    // The outbox and the queue each record the operation.
     let log = copy.postbox("events log");
     assert_eq!(log.lines().filter(|line| line.contains("reset-copy") && line.contains("refresh")).count(), 2, "{log}");
 }
@@ -214,8 +222,10 @@ fn the_original_is_not_reset(server: Server) {
     site.sql(&format!("CALL postbox.dispatch({WORKER})"));
     site.folder.run(&forced).failed_with(1, &["in use by worker web-1"]);
 
+    // This gives a receiver a lease that expires far in the future.
     site.sql("UPDATE postbox.queue_receiver SET owner = 'web-2', expires_us = 9000000000000000");
     site.folder.run(&forced).failed_with(1, &["in use by receiver web-2"]);
+    // Nothing was deleted. The queue has a second event, because the relay has delivered the pending one.
     assert_eq!(counts(&site), [3, 2, 1]);
 }
 
@@ -231,6 +241,7 @@ fn a_rebased_copy_counts_as_an_original() {
     assert_eq!(copy.apply("billing"), "new");
 }
 
+/// MySQL's routines name their tables with the database, so restored routines still use the original's tables.
 #[test]
 fn a_mysql_copy_whose_routines_use_the_original_is_refused() {
     let copy = restore(&production(Server::MySql), "--routines");

@@ -77,6 +77,7 @@ fn new_user(site: &Site) -> (String, String) {
     let user = postbox_testkit::unique_name("relay");
     site.sql(&format!("CREATE USER {user}"));
 
+    // The site's URL names the user `postgres` on PostgreSQL, and `root` on MySQL.
     let url = site.url.replace("postgres@", "root@").replace("root@", &format!("{user}@"));
     (user, url)
 }
@@ -87,23 +88,28 @@ fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
     site.postbox("migrate requests");
 
     let relay = site.lead(&format!("--config {file}"));
+    // The consumer does not take `viewed`, so this leaves one row in `queue_ignored`, and one in `queue_applied`.
     site.publish("viewed placed");
     site.wait_for_queued("billing", 1);
     assert_eq!(site.apply("billing"), "placed");
 
+    // The third event fails its only attempt, and stays in `queue` as discarded.
     site.publish("placed");
     site.wait_for_queued("billing", 1);
     let lease = &site.call("take('billing', 1)").unwrap()[0][0];
     site.sql(&format!("SELECT postbox.fail('{lease}', 'a bug')"));
+    // A reported failure takes effect only when a worker next asks for events.
     assert_eq!(site.apply("billing"), "");
     site.postbox(&format!("events discard --consumer billing --state dead --yes --config {file}"));
     relay.stop();
 
     fill(&site);
+    // The inbox also has the ids of the three events above.
     assert_eq!(sizes(&site), [2503, 2500, 1, 1, 1]);
 
     let mut newest = Vec::new();
     // The days add up. By default, `queue_applied` keeps its rows for 1 day, `request` for 7, and the others for 30.
+    // `check` calls a row overdue one day after it has expired.
     for (days, overdue, left) in [
         (6, &["queue_applied"][..], [2503, 2500, 1, 0, 1]),
         (23, &["request"], [2503, 0, 1, 0, 1]),
@@ -126,9 +132,11 @@ fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
 fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
     let site = Site::new(server);
     let (user, url) = new_user(&site);
+    // This prints the grants for a writer and a relay. The user gets both.
     site.sql(&site.folder.ok(&["migrate", "--print", "--roles", &format!("{user},{user}")]).stdout);
     site.postbox("migrate requests");
 
+    // The expiry timer's interval is an eighth of the retention.
     let folder = Folder::with_config(&format!(
         "source = {{ url = '{url}', schema = '{}', retention = '8s' }}\nstream.main.sink = 'stdout'",
         site.schema
@@ -144,6 +152,7 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
     }
 
     let relay = folder.leading_relay();
+    // The relay's first pass could explain one round, so the second one proves that the timer repeats.
     for _ in 0..2 {
         fill(&site);
         site.sql("UPDATE postbox.inbox SET accepted_at = '2020-01-01'");
@@ -154,7 +163,7 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
     relay.stop();
 }
 
-/// Without a horizon, nobody could tell what the relay has deleted.
+/// Relays do not expire an inbox whose schema has no horizon, because nobody could tell what they have deleted.
 fn an_older_inbox_expires_after_its_migration(server: Server) {
     let site = Site::new(server);
     // Installs only the inbox (`POSTGRES[1]`, `MYSQL[0]`), from version 0 to version 2, which has no horizon.
@@ -185,6 +194,7 @@ fn an_older_inbox_expires_after_its_migration(server: Server) {
     assert!(newest_ids(&site).is_empty());
     assert_eq!(horizons(&site), newest);
 
+    // The migration copies the user's grants on the inbox to the new table.
     let privileges = site.sql(&format!(
         "SELECT privilege_type
          FROM information_schema.table_privileges
@@ -218,6 +228,7 @@ fn expiry_without_a_relay_records_the_horizon() {
         site.sql("UPDATE postbox.inbox SET accepted_at = now() - interval '31 days' - random() * interval '1 day'");
         let newest = newest_ids(&site);
 
+        // Each call picks one of the eight partitions at random, so it takes many calls to reach them all.
         site.sql(&format!("SELECT postbox.inbox_expire({alone}) FROM generate_series(1, 1000)"));
 
         assert!(newest_ids(&site).is_empty());
@@ -241,6 +252,7 @@ fn an_open_transaction_that_has_moved_the_horizon_blocks_no_other() {
     site.sql("SET LOCAL lock_timeout = '5s'; SELECT postbox.inbox_expire_range(n, 0) FROM generate_series(0, 7) n");
     drop(handler);
 
+    // The handler never committed, so the ids of partition 0 remain. They have the same time as the deleted ones.
     assert!(horizons(&site).contains(&newest_ids(&site)[0]));
 }
 
@@ -250,7 +262,7 @@ fn sqlite_expires_what_its_triggers_would() {
     folder.ok(&["migrate", "outbox", "inbox", "requests"]);
 
     let database = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
-    // Each id and key is also its row's age in days.
+    // Each id and key is also its row's age in days. The inbox keeps its rows for 30 days, and `request` for 7.
     let fill = "INSERT INTO postbox_inbox (event_id, consumer) VALUES (29, 'billing'), (32, 'billing');
         UPDATE postbox_inbox SET accepted_at = accepted_at - event_id * 86400000;
         INSERT INTO postbox_request (operation, key, request_hash) VALUES ('pay', 6, ''), ('pay', 9, '');

@@ -86,6 +86,8 @@ fn another_event_with_a_known_id_is_dead_and_blocks_nothing(server: Server) {
 
 fn an_id_collision_within_a_batch_is_detected(server: Server) {
     let site = Site::new(server);
+    // The digest covers the event type and the aggregate, but not the payload. So the second event is a collision, and
+    // the third is a duplicate.
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["placed", "2", "1"], ["placed", "1", "2"]]);
 
     assert_eq!(site.apply("billing"), "placed later");
@@ -94,6 +96,7 @@ fn an_id_collision_within_a_batch_is_detected(server: Server) {
 
 fn a_row_without_a_digest_matches_any_event(server: Server) {
     let site = Site::new(server);
+    // `accept` gets only the id, and so stores no digest.
     site.sql(&format!("SELECT postbox.accept('billing', '{ID}')"));
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["paid", "1", "1"]]);
 
@@ -102,13 +105,16 @@ fn a_row_without_a_digest_matches_any_event(server: Server) {
 
 fn a_digest_outlasts_a_long_wait_in_the_queue(server: Server) {
     let site = Site::new(server);
+    // Imitates the inbox's retention, and removes the end marker so that the next batch can wait for its own.
     let forget = "DELETE FROM postbox.inbox; DELETE FROM postbox.queue WHERE event_type = 'later'";
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"]]);
     site.sql("UPDATE postbox.queue SET received_at = received_at - INTERVAL '40' DAY");
 
+    // The receiver must restore the id and digest of an event that has been queued for longer than that retention.
     site.sql(forget);
     receive_with_one_id(&site, "billing", &[["paid", "1", "1"]]);
 
+    // They must also return to the inbox when the event leaves the queue.
     site.sql(forget);
     assert_eq!(site.apply("billing"), "placed");
     receive_with_one_id(&site, "billing", &[["shipped", "1", "1"]]);
@@ -137,6 +143,8 @@ fn a_handler_that_calls_accept_loses_no_event(server: Server) {
     let answers = site.sql(&format!("BEGIN; SELECT postbox.complete('{lease}'); {accept}; {accept}; COMMIT")).concat();
     assert_eq!(site.apply("billing"), "");
 
+    // The id has been in the inbox since the event was queued. PostgreSQL lets the handler's first `accept` replace that
+    // row. MySQL answers "duplicate", so the handler may have skipped its work, and the event is kept for a retry.
     if server == Server::Postgres {
         assert_eq!(answers[answers.len() - 2..], ["new", "duplicate"]);
     } else {

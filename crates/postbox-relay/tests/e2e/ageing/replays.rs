@@ -24,7 +24,7 @@ on_both!(
     the_upgrade_gives_a_horizon_only_to_a_consumer_that_has_forgotten
 );
 
-/// Publishes an event that was written 40 days ago.
+/// Publishes an event that was written 40 days ago, which is beyond the inbox's default retention of 30 days.
 fn publish_old(site: &Site, event_type: &str) {
     let seconds = jiff::Timestamp::now().as_second().unsigned_abs() - 40 * 86_400;
     let id = uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, 0));
@@ -51,10 +51,12 @@ fn expire_inbox(site: &Site) {
 /// The consumer `billing` has applied the events `old` and `recent`, and has forgotten the first.
 fn aged_site(server: Server) -> Site {
     let mut site = Site::new(server);
+    // The outbox must keep the old event for longer than the inbox keeps its id, or there would be nothing to replay.
     site.folder = site.folder.env("POSTBOX__SOURCE__RETENTION", "90d");
     site.postbox("migrate");
 
     publish_old(&site, "old");
+    // `postbox run` delivers the pending events before it exits.
     site.run("--consumer billing").stop();
     assert_eq!(site.apply("billing"), "old");
     expire_inbox(&site);
@@ -84,6 +86,7 @@ fn a_late_replay_repeats_nothing_without_consent(server: Server) {
 
     let preview = replay(&site, "", "billing");
     assert!(preview.contains("consumer billing has forgotten") && !preview.contains("search"), "{preview}");
+    // `billing` sets `old` aside, and drops `recent` as a duplicate. `search` is new, so it has no horizon.
     assert_eq!(["billing", "search"].map(|name| site.apply(name)), ["", "old recent"]);
 
     // The operator consents by running the command in the hint, whose last argument is quoted.
@@ -102,6 +105,7 @@ fn a_late_replay_through_a_broker_repeats_nothing(server: Server) {
     let site = aged_site(server);
     let config = format!("--config {}", site.broker_file(&[("billing", "")]));
 
+    // The preview can only warn about consumers behind a broker. The receiver sets the event aside, as `discarded`.
     assert!(replay(&site, &config, "billing").contains("out of sight"));
     assert_eq!(site.sql("SELECT event_type, state FROM postbox.queue_event"), [["old", "discarded"]]);
 }
@@ -135,6 +139,8 @@ fn an_old_event_that_comes_for_the_first_time_is_applied(server: Server) {
 fn the_horizon_survives_a_longer_retention_and_a_rename(server: Server) {
     let site = aged_site(server);
 
+    // The check warns that the outbox outlasts the inbox. Its hint is SQL that raises the inbox's retention, which cannot
+    // bring back the expired id.
     let report = site.postbox("check");
     let (_, finding) = report.split_once("keeps its events for").unwrap();
     let (_, hint) = finding.split_once("run ").unwrap();
@@ -157,6 +163,7 @@ fn applying_a_long_dead_event_renews_its_id(server: Server) {
     site.postbox("events retry --consumer billing --yes");
     assert_eq!(site.apply("billing"), "placed");
 
+    // The inbox has the id again, so the replay is dropped as a duplicate instead of being set aside.
     replay(&site, "", "billing");
     assert!(site.sql("SELECT 1 FROM postbox.queue").is_empty());
 }
@@ -168,6 +175,7 @@ fn install_earlier_queue(site: &Site) {
         Server::MySql => (MYSQL, format!("DROP DATABASE {};", site.database)),
     };
 
+    // Each step is one migration, so the first `version` steps install that version.
     let scripts = [("inbox", 2), ("queue", 4)].map(|(name, version)| {
         let part = parts.iter().find(|part| part.name == name).unwrap();
         let earlier = Part { steps: &part.steps[..version], ..*part };
@@ -189,6 +197,7 @@ fn the_upgrade_gives_a_horizon_only_to_a_consumer_that_has_forgotten(server: Ser
 
     site.publish("placed");
     site.postbox(&format!("relay --once --config {}", site.queue_file(&[("billing", ""), ("search", "")])));
+    // The migration infers that ids have expired if a consumer has received more events than the inbox has ids.
     site.sql("DELETE FROM postbox.inbox WHERE consumer = 'billing'");
 
     site.postbox("migrate queue");

@@ -22,9 +22,10 @@ const CONFIG: &str = "source.retention = '400d'
 
 /// Handles a request. It publishes one event that the consumer applies, and one that it ignores.
 fn place_order(site: &Site, order: u32) {
-    // The time in a version 7 UUID could not be moved.
+    // The ids are explicit, because `pass_days` could not move the time inside a version 7 UUID.
     let id = if site.server == Server::Postgres { "gen_random_uuid()" } else { "uuid()" };
 
+    // The request's key is the order, its response is `1`, and its tenant is empty.
     site.sql(&format!(
         "BEGIN;
          SELECT postbox.begin_request('place', '{order}', 'hash', '');
@@ -56,7 +57,7 @@ fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server)
     site.postbox("migrate outbox queue requests");
     site.sql("CREATE TABLE effect (event_id char(36))");
 
-    // The first event dies, and stays dead until May.
+    // The first event dies, because it has only one attempt. It stays dead until May.
     place_order(&site, 0);
     site.postbox("relay --once");
     let lease = &site.call("take('billing', 1)").unwrap()[0][0];
@@ -73,15 +74,18 @@ fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server)
         }
         work(&site);
 
+        // Replay the whole outbox before, in and after the month of the retry.
         if [3, MAY, 10].contains(&month) {
             site.postbox("events replay --since 400d --yes");
             site.postbox("relay --once");
             work(&site);
 
+            // A replayed event that is older than the inbox remembers may be a duplicate, so it is stored as discarded.
             let discarded = site.sql("SELECT 1 FROM postbox.queue WHERE state = 'discarded'");
             assert!(!discarded.is_empty(), "month {month}: the replay has reached beyond the inbox");
         }
 
+        // Each month adds one effect, and order 0 adds its own in May. The replays add none.
         let effects = site.sql("SELECT 1 FROM effect").len() as u32;
         assert_eq!(effects, month + u32::from(month >= MAY), "month {month}");
     }
@@ -92,9 +96,10 @@ fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server)
     effects.sort();
     assert_eq!(effects, placed);
 
-    // Only December's order has left any rows.
+    // Only December's order has left any rows: two event ids, one request, one applied event and one ignored event.
     // The tables are `inbox`, `request`, `queue`, `queue_applied` and `queue_ignored`.
     assert_eq!(sizes(&site), [2, 1, 0, 1, 1]);
+    // This table records up to which time each consumer's ids have been forgotten.
     assert_eq!(site.sql("SELECT consumer FROM postbox.inbox_horizon"), [["billing"]]);
     assert!(!site.postbox("check").contains("expiry is overdue"));
 }

@@ -59,6 +59,7 @@ fn a_leader_keeps_four_connections_and_a_standby_one(server: Server) {
     standby.stderr.wait_for("standing by");
     until("the relays keep five connections", || sql(count_open) == ["5"]);
 
+    // The database keeps the leader's consumers, so the next event adds six rows to the first five.
     leader.stop();
     sql(PUBLISH);
     until("six consumers have the next event", || sql(COUNT_QUEUED) == ["11"]);
@@ -116,6 +117,8 @@ fn batches_share_their_plans() {
     // `WITH admitted` stores a batch for one consumer: here, ten batches for each of two.
     assert_eq!(database.count(&[" execute ", "WITH admitted"]), 20);
     assert_eq!(database.count(&["SELECT topic, revision"]), 0, "a batch needs no other statement");
+    // The statement has another text for `refunds`, which does not list the event's type. Each text is parsed for its
+    // first use, and once more when its second use prepares it.
     assert_eq!(database.count(&[" parse ", "WITH admitted"]), 4, "twice with unlisted events, and twice without");
 }
 
@@ -146,6 +149,7 @@ fn only_many_held_events_need_a_connection_for_loading() {
     relay.stop();
     assert_eq!(database.count(&["postbox loader|"]), 0);
 
+    // The loader gets its own connection from about 1,000 held rows (`LOADER_ROWS_MIN`). Fewer load faster than a login.
     database.sql(
         "WITH events AS (
            INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)

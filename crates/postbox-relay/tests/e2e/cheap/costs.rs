@@ -70,6 +70,7 @@ fn draining_writes_little_wal_and_no_dead_rows(version: PgVersion) {
     assert_eq!(status[0]["pending"], 0, "{status}");
     assert_eq!(status[0]["dead"], 0, "{status}");
     println!("{bytes} bytes of WAL for {EVENTS} events");
+    // The relay inserts one cursor row for many events. Any write per event would cost far more than five bytes.
     assert!(bytes < 5 * EVENTS as i64, "{bytes} bytes of WAL for {EVENTS} events");
 
     // A connection flushes its statistics when it ends.
@@ -84,11 +85,13 @@ fn draining_writes_little_wal_and_no_dead_rows(version: PgVersion) {
         number(&server, &database, &sql)
     };
 
+    // The first two assertions show that the statistics were collected. Otherwise the zeros below would prove nothing.
     assert!(count("n_tup_ins", "= 'cursor'") > 2, "the statistics include the cursor's inserts");
     assert!(count("n_tup_upd", "= 'lease'") > 2, "the statistics include the lease's updates");
     for tables in ["= 'cursor'", "LIKE 'outbox%'"] {
         assert_eq!(count("n_tup_upd + n_tup_del + n_dead_tup", tables), 0, "dead rows in tables {tables}");
     }
+    // The additional event is the one that the first relay sent.
     assert_eq!(count("n_tup_ins", "LIKE 'outbox%'"), EVENTS as i64 + 1);
 }
 
@@ -138,8 +141,8 @@ fn pages_per_event_do_not_grow_with_the_outbox_full_tier(version: PgVersion) {
         "pages per event: {few:.3} for a small backlog, {many:.3} for a large one, {retained:.3} with retained rows"
     );
 
-    // A page holds sixteen events, so the minimum is 0.06. That doubles if a window is read in two parts, and index pages
-    // bring it to at most 0.16. Reading all retained rows would add 0.3.
+    // A page holds sixteen events, so the minimum is 0.06. That doubles if the events between two snapshots are read in two
+    // parts, and index pages bring it to at most 0.16. Reading all retained rows would add 0.3.
     for pages in [few, many, retained] {
         assert!((0.06..0.25).contains(&pages), "{pages} pages for each event");
     }
@@ -170,6 +173,7 @@ fn statements(server: &Postgres, database: &str) -> Vec<Statement> {
         let is_statement = text.starts_with("LOG:  statement:") || text.starts_with("LOG:  execute ");
 
         (is_from_relay && is_statement).then(|| Statement {
+            // `%n` in the log's prefix is the Unix time with three decimals.
             at_ms: time.replace('.', "").parse().unwrap(),
             kind: text.chars().filter(|c| !c.is_ascii_digit()).take(80).collect(),
         })
@@ -232,6 +236,7 @@ fn an_idle_relay_makes_at_most_five_statements_a_second(version: PgVersion) {
 
 #[test]
 fn an_idle_sqlite_outbox_is_polled_at_its_interval() {
+    // The default interval on SQLite is 16 ms, which allows 63 polls per second.
     for (setting, polls_per_second) in [("", 63), ("source.poll_interval = '250ms'", 4)] {
         let folder =
             Folder::with_config(&format!("source.url = 'sqlite:shop.db'\n{setting}\nstream.main.sink = 'stdout'"));

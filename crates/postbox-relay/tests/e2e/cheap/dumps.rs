@@ -10,6 +10,7 @@ use crate::support::harness::{Folder, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 
 /// An event that no stream holds, as a replay from the archive restores it.
+/// The `bin` -1 is that of `outbox_kept`. Retention may delete such an event, because no held row refers to it.
 const RESTORE: &str = "INSERT INTO postbox.outbox_kept (id, txid, bin, aggregate_type, aggregate_id, event_type)
     OVERRIDING SYSTEM VALUE
     VALUES (1, '0', -1, 'order', '1', 'order.placed')
@@ -21,6 +22,7 @@ fn with_expired_event() -> (Postgres, Folder) {
     let folder = Folder::with_config(&config);
     folder.ok(&["migrate"]);
 
+    // `nextval` uses up the id 1, which `RESTORE` sets explicitly.
     server.execute("postgres", &format!("SELECT nextval('postbox.outbox_id_seq'); {RESTORE}")).unwrap();
     (server, folder)
 }
@@ -41,6 +43,7 @@ fn a_dump_outlasts_the_deletion_of_kept_events() {
     let _relay = folder.leading_relay();
     until("the standby has replayed the deletion", || kept(&standby).is_empty());
 
+    // The transactions are REPEATABLE READ, so they still see the deleted event unless they were cancelled.
     for mut dump in dumps {
         dump.write_line("SELECT 'dumped ' || count(*) FROM postbox.outbox_kept;");
         dump.stdout.wait_for("dumped 1");
@@ -50,6 +53,8 @@ fn a_dump_outlasts_the_deletion_of_kept_events() {
 /// Runs the statements of a replay into the stream `other`, as every release does. Retention runs after `first_step`.
 fn a_replay_keeps_its_event(first_step: &str) {
     let (server, folder) = with_expired_event();
+    // No relay runs `other`, so its replay stays held. Event 2 is not replayed, and its deletion shows that retention
+    // has run.
     let prepare = format!(
         "INSERT INTO postbox.lease (stream, shard) VALUES ('other', 0);
          {}",
@@ -59,6 +64,7 @@ fn a_replay_keeps_its_event(first_step: &str) {
 
     let mut replay = begin_on(&server, first_step);
     let _relay = folder.leading_relay();
+    // Retention locks `outbox_kept` and the lease rows with NOWAIT, so a conflict leaves this error in the server's log.
     until("retention has given way", || {
         std::fs::read_to_string(server.folder().join("log")).unwrap().contains("could not obtain lock")
     });
@@ -84,5 +90,6 @@ fn retention_gives_way_to_a_replay() {
 
 #[test]
 fn retention_gives_way_to_a_replay_from_the_archive() {
+    // The row exists already, so the INSERT adds nothing. Its lock on the table must protect the event.
     a_replay_keeps_its_event(RESTORE);
 }

@@ -72,7 +72,8 @@ fn install(server: &Postgres) -> String {
 fn measure(server: &Postgres, case: Case, size: i64) -> BTreeMap<String, i64> {
     let url = install(server);
     let admin = Session::connect(&url);
-    // Grows the tables, and empties them again.
+    // Grows the tables, and empties them again. In `plans.sql`, `apply` stores and applies events, `fill` leaves a backlog,
+    // `drain` deletes the rows, and `run_all` runs and measures every step.
     admin.run(&format!("CALL apply({size}); CALL fill({size}); CALL drain()"));
     admin.run(&format!("VACUUM (ANALYZE, TRUNCATE {})", case == Case::EarlyPlans));
 
@@ -91,7 +92,7 @@ fn measure(server: &Postgres, case: Case, size: i64) -> BTreeMap<String, i64> {
     }
     worker.run(&format!("CALL fill({size})"));
 
-    // The first run also counts what the planner reads.
+    // The first run also counts what the planner reads, so the second one replaces its measurements.
     worker.run("CALL run_all()");
     worker.run("CALL run_all()");
     worker.counts("SELECT name, reads FROM cost WHERE name IS NOT NULL")
@@ -116,6 +117,7 @@ fn assert_bounded(case: Case) {
 
         for size in SIZES {
             let mut costs = measure(&server, case, size);
+            // If nothing were counted, every limit below would hold.
             assert!(costs["dispatch"] > 0);
 
             costs.retain(|step, reads| *reads > reads_allowed(step, case, size));

@@ -44,6 +44,7 @@ fn publish_sql(event_type: &str, count: u64) -> String {
 /// Asserts that the costliest statement during `action` reads at most `limit` rows.
 fn assert_reads_at_most(database: &Database, limit: u64, action: impl FnOnce()) {
     let (rows, statement) = database.reads(action).into_iter().max().unwrap();
+    // A count of zero would mean that the measurement is broken.
     assert!((1..=limit).contains(&rows), "{rows} rows, with a limit of {limit}: {statement}");
 }
 
@@ -64,6 +65,7 @@ fn drained_queue(database: &Database) -> Folder {
     let folder = database.install(&format!("{QUEUE}{BILLING}"));
     enqueue(database, &folder, "first", 200);
 
+    // `take` returns the same lease once for each event, so one call completes all 200.
     database.sql(&format!("BEGIN; SELECT postbox.complete('{}'); COMMIT", database.take(200)[0]));
     assert!(database.take(1).is_empty());
     assert_eq!(database.count("queue"), 0);
@@ -107,6 +109,7 @@ fn held_events_are_linear(database: &Database) {
         let strict = database.install(&format!("{STDOUT}event_bytes_max = '1KB'"));
         let held = if matches!(database, Database::Postgres(_)) { "held" } else { "table_held" };
 
+        // Fill and empty the tables, so that the statistics describe tables that have pages, but no rows.
         enqueue(database, &strict, "later", 200);
         database.sql(&format!("DELETE FROM postbox.{held}; DELETE FROM postbox.outbox"));
         database.analyze();
@@ -114,6 +117,7 @@ fn held_events_are_linear(database: &Database) {
 
         database.sql(&publish_sql("later", size));
         database.sql(&publish_sql("large", size));
+        // The large events exceed `event_bytes_max` and become dead, which the relay reports with exit code 3.
         assert_reads_at_most(database, PASSES_MAX * size, || strict.run(&["relay", "--once"]).failed_with(3, &[]));
         assert_eq!(database.count(&format!("{held} WHERE state = 'dead'")), size);
 
@@ -125,6 +129,7 @@ fn held_events_are_linear(database: &Database) {
             "relay --once",
             "events discard --state delayed --type later --yes",
         ];
+        // Without the limit of 1 KB, the retried events are published (`done`). The delayed ones are discarded.
         assert_linear(database, &database.folder(STDOUT), size, &commands);
         assert_eq!(database.count(&format!("{held} WHERE state IN ('done', 'discarded')")), 2 * size);
     }
@@ -156,6 +161,8 @@ fn mysql_held_events_are_linear_full_tier() {
 
 #[test]
 fn mysql_routines_are_flat() {
+    // Leases one event. After the consumer come the worker's id, name, concurrency and current leases, and `max` and
+    // `batch`. The result's first row has only a status, and NULL as its lease, so the new lease is in the second row.
     const DISPATCH: &str = r#"CALL postbox.dispatch_leases(
         'billing', '00000000-0000-4000-8000-000000000001', 'worker', 1, '{}', 1, 1, '{"until_empty": true}')"#;
 
@@ -178,6 +185,8 @@ fn mysql_routines_are_flat() {
         let pages_per_lane = (pages() - before) / size;
         assert!(pages_per_lane < 300, "{pages_per_lane} pages for each of {size} lanes");
 
+        // One event is applied. The handlers of the others ask to run later, fail permanently, and end their own
+        // transaction.
         enqueue(&database, &folder, "paid", 4);
         assert_reads_at_most(&database, FLAT_ROWS_MAX, || {
             let lease = database.sql(DISPATCH).remove(1);

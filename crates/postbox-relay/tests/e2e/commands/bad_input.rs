@@ -1,6 +1,8 @@
 //! Common mistakes in URLs, names and payloads. Each error must name the problem and give a hint. Related tests cover
 //! schema versions, privileges and passwords (`postgres`), topics and brokers (`kafka`), unknown keys (`command_line`) and
 //! a full disk (`sqlite`).
+//!
+//! Exit code 1 is a failure at run time, 2 is invalid usage or configuration, and 3 means that `check` found a problem.
 
 use crate::support::harness::{Folder, until};
 use crate::support::postgres::{execute, migrated};
@@ -100,6 +102,7 @@ fn missing_or_newer_tables_are_reported_with_a_hint() {
 
     folder.ok(&["migrate"]);
     let file = rusqlite::Connection::open(folder.file("shop.db")).unwrap();
+    // This row claims that a future release has migrated the outbox to version 99.
     file.execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0, NULL)", []).unwrap();
     assert_reported(&folder, 1, &["version 99", "use a newer postbox"]);
     folder.run_relay(&[]).failed_with(1, &["version 99", "use a newer postbox"]);
@@ -115,6 +118,7 @@ fn publish_rejects_an_oversized_payload() {
     for folder in [&postgres, &sqlite] {
         std::fs::write(folder.file("big.json"), format!("\"{}\"", "x".repeat(1_100_000))).unwrap();
         let publish = folder.run_with_stdin(&["publish", "order", "1", "order.placed", "-"], "big.json");
+        // These are the payload's size with its two quotes, and the default limit of 1,000,000 bytes minus 16 KiB.
         publish.failed_with(1, &["1100002", "983616"]);
     }
     let written = execute(&database, "SELECT count(*) FROM postbox.outbox");
@@ -185,6 +189,7 @@ fn names_from_the_configuration_are_quoted_or_refused() {
     let relay = postgres.leading_relay();
     let schema = format!("\"{}\"", SCHEMA.replace('"', "\"\""));
     let count_placed = format!("SELECT count(*) FROM {schema}.outbox WHERE event_type = 'order.placed'");
+    // `bin()` rotates new events through six partitions. Pinning it to the next one stops the writes to the old one.
     let rows = execute(&database, &format!("SELECT coalesce((max(bin) + 1) % 6, 0) FROM {schema}.outbox"));
     let next_bin = rows[0][0].as_deref().unwrap();
     let switch_partition = format!(
@@ -198,18 +203,21 @@ fn names_from_the_configuration_are_quoted_or_refused() {
     });
     relay.stop();
 
+    // Role names must be quoted too. They include the database's name, because all tests share the server's roles.
     let script =
         postgres.ok(&["migrate", "--print", "--roles", &format!("w'\"; --{database},r'\"; --{database}")]).stdout;
     execute(&database, &script);
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].as_deref(), Some("0"));
 
     let (refused, _) = migrated();
+    // Quoting cannot make these safe. `$body$` would end a function's body, and PostgreSQL cuts a name at 63 bytes.
     for schema in ["", "a$body$; DROP SCHEMA postbox CASCADE; --", &"x".repeat(64)] {
         configure(&refused, schema, "1h");
         refused.run(&["migrate"]).failed_with(2, &["invalid schema or role name"]);
     }
 }
 
+/// `M` could mean months or minutes. Other units have one meaning, so they may be capitals.
 #[test]
 fn a_capital_m_in_a_duration_is_ambiguous() {
     for setting in
@@ -222,16 +230,19 @@ fn a_capital_m_in_a_duration_is_ambiguous() {
     Folder::with_config("[source]\nretention = \"3D\"\n[relay]\nlease = \"5000MS\"").ok(&["config", "print"]);
 }
 
+/// A printed event counts as published, so a relay that falls back to stdout by mistake would keep it from the broker.
 #[test]
 fn a_generated_configuration_does_not_print_a_brokers_events() {
     const KAFKA: &str = "[stream.main.kafka]\nbrokers = \"127.0.0.1:1\"\n";
     let folder = Folder::new();
     let configure = |text: &str| std::fs::write(folder.file("postbox.toml"), text).unwrap();
 
+    // The generated file leaves `sink` unset, and the user forgets it when adding the broker's table.
     let generated = folder.ok(&["config", "default"]).stdout;
     configure(&format!("{generated}{KAFKA}"));
     folder.run_relay(&[]).failed_with(2, &["[stream.main.kafka] is not used", "sink = \"kafka\""]);
 
+    // A stream that has run with a real sink refuses a relay without one. The first relay only creates the lease's row.
     configure("");
     folder.leading_relay().stop();
     let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
@@ -239,6 +250,7 @@ fn a_generated_configuration_does_not_print_a_brokers_events() {
     configure(&generated);
     folder.run_relay(&[]).failed_with(1, &["would miss its events"]);
 
+    // Beside another sink's table, even an explicit `stdout` counts as such a mistake.
     configure(&format!("[stream.main]\nsink = \"stdout\"\n{KAFKA}"));
     folder.run_relay(&[]).failed_with(1, &["would miss its events", "is not used"]);
     let check = folder.run(&["check"]);

@@ -1,4 +1,7 @@
 //! Tests that need no server: help texts, usage and configuration errors, and the redaction of secrets.
+//!
+//! `failed_with` asserts the exit code and words of the error. Code 2 is a usage or configuration error, and 3 means that
+//! the command ran and found a problem. Without a URL, postbox uses the SQLite file `postbox.db` in the test's folder.
 
 use crate::support::harness::Folder;
 
@@ -53,6 +56,7 @@ fn schema_check_reports_incompatible_changes() {
 
     assert!(folder.ok(&["schema", "check", "1.json", "2.json"]).stdout.starts_with("compatible"));
     let broken = folder.run(&["schema", "check", "1.json", "3.json"]);
+    // The changed type counts twice, because it breaks both old and new consumers.
     broken.failed_with(3, &["2 changes are not compatible", "a new event type"]);
     assert!(broken.stdout.contains("old consumers  total: type changed from integer to string"), "{}", broken.stdout);
 
@@ -122,6 +126,7 @@ fn a_mistyped_variable_gets_a_suggestion() {
 fn usage_errors_exit_with_2_and_a_hint() {
     let folder = Folder::new();
     folder.run(&["relai"]).failed_with(2, &["relay"]);
+    // An event id must be a UUID, and `--roles` needs `--print`.
     folder.run(&["trace", "42"]).failed_with(2, &["42"]);
     folder.run(&["migrate", "--roles", "a,b"]).failed_with(2, &["--print"]);
     folder.run(&["--config", "nowhere.toml", "status"]).failed_with(2, &["nowhere.toml", "postbox config default"]);
@@ -136,6 +141,7 @@ fn usage_errors_exit_with_2_and_a_hint() {
 
 #[test]
 fn migrate_prints_the_consumer_schema_for_mysql() {
+    // The schema's name ends with a backtick, which the script must escape by doubling it.
     let folder = Folder::new().env("DATABASE_URL", "mysql://u:s3cret@h/d").env("POSTBOX__SOURCE__SCHEMA", "inbox`");
     let printed = folder.ok(&["migrate", "inbox", "requests", "--print"]).stdout;
     assert!(["CREATE TABLE `inbox```.inbox ", "`inbox```.begin_request"].iter().all(|sql| printed.contains(sql)));
@@ -154,6 +160,7 @@ fn a_missing_sink_table_and_an_unsafe_option_are_refused() {
     kafka().run(&["relay"]).failed_with(2, &["[stream.main.kafka]"]);
 
     let wrong = kafka().env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", "127.0.0.1:1");
+    // With `acks=1`, a broker's failure could lose acknowledged events.
     let wrong = wrong.env("POSTBOX__STREAM__MAIN__KAFKA__OPTIONS__ACKS", "1");
     wrong.run(&["relay"]).failed_with(2, &["acks", "cannot be set"]);
 }
@@ -170,6 +177,7 @@ fn an_invalid_configuration_creates_no_files() {
         (format!("{webhook}secret_file = \"nowhere\"\n"), &["`secret_file` nowhere"]),
         (format!("{webhook}{secret}ca_file = \"nowhere\"\n"), &["`ca_file` nowhere"]),
         (format!("[stream.main]\n{kafka}\"h:port\"\n"), &["`brokers`", "host:9092"]),
+        // The broker `h` is on another machine, so unencrypted traffic must be chosen explicitly.
         (
             format!("[stream.main]\n{kafka}\"h:9092, localhost:9092\"\n"),
             &[
@@ -180,6 +188,7 @@ fn an_invalid_configuration_creates_no_files() {
             ],
         ),
         (format!("[stream.main]\n{kafka}\"localhost:9092\"\noptions = {{ no_such = \"1\" }}\n"), &["no_such"]),
+        // Kafka allows no space in a topic, whether the name is fixed or a template.
         (
             format!("[stream.main]\nroutes = [{{ topic = \"a b\" }}]\n{kafka}\"localhost:9092\"\n"),
             &["stream.main.routes", "\"a b\""],
@@ -190,6 +199,7 @@ fn an_invalid_configuration_creates_no_files() {
         ),
         ("[stream.main]\nroutes = [{ topic = \"{no_such}\" }]\n".into(), &["stream.main.routes", "{no_such}"]),
         ("[stream.main]\nroutes = [{ topic = \"t\", ignore = true }]\n".into(), &["stream.main.routes", "remove one"]),
+        // This route would also ignore the heartbeat, which then could not test the path to the broker.
         (
             "[heartbeat]\nevery = \"1m\"\n[stream.main]\nroutes = [{ ignore = true }]\n".into(),
             &["stream.main.routes", "heartbeat"],
@@ -265,11 +275,13 @@ fn no_secret_is_in_any_output() {
                   [stream.main]\nsink = \"kafka\"\n[stream.main.kafka]\nbrokers = \"127.0.0.1:1\"\n\
                   options = { \"ssl.key.password\" = \"p@ss:/%word\" }\n";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    // Here the password is not percent-encoded, so a URL parser can take parts of it for the host or the path.
     let raw = Folder::new().env("DATABASE_URL", "postgres://relay:p@ss:/%word@127.0.0.1:1/shop");
 
     let commands = [&["config", "print"][..], &["status"], &["check"], &["check", "--json"], &["migrate"], &["relay"]];
     for folder in [&folder, &raw] {
         for command in commands {
+            // Nothing listens on port 1. The relay would wait for its database forever, so it is stopped at its first error.
             let exited = folder.run_until_first_error(command);
             let output = exited.stdout + &exited.stderr;
             assert!(!output.contains("%word") && !output.contains("p@ss"), "postbox {}: {output}", command.join(" "));

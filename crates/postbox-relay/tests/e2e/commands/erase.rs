@@ -3,6 +3,7 @@
 //! The command deletes one aggregate's events. For unpublished ones, it needs the operator's consent: `--discard`.
 //! `once(folder, code, count)` runs `postbox relay --once`, and asserts its exit code and the number of printed events. Code
 //! 3 means that events are left. `on_both_databases!` runs each function as a test on PostgreSQL and on SQLite.
+//! `erase` itself exits with 1 if it refuses or fails, 2 for wrong usage, and 3 if it finds no event.
 
 use crate::relay::once::once;
 use crate::support::harness::{Exited, Folder, until};
@@ -46,6 +47,7 @@ fn removes_one_aggregate_and_never_replays_it(outbox: &Outbox) {
     for _ in 0..2 {
         publish(outbox, ["a", "o'1/x"], "order.placed");
     }
+    // `TYPE/ID` splits at the first slash, and must match exactly. These similar aggregates must therefore survive.
     for [kind, id] in [["a", "o'1"], ["a", "O'1/x"], ["a/o'1/x", "1"]] {
         folder.ok(&["publish", kind, id, "order.placed", "1"]);
     }
@@ -63,6 +65,7 @@ fn removes_one_aggregate_and_never_replays_it(outbox: &Outbox) {
 
     folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
     assert!(!once(folder, 0, 3).stdout.contains("SECRET"));
+    // SQLite's files must not keep the deleted bytes either. On PostgreSQL, these files do not exist.
     for file in ["postbox.db", "postbox.db-wal"].map(|name| std::fs::read(folder.file(name)).unwrap_or_default()) {
         assert!(!file.windows(6).any(|bytes| bytes == b"SECRET"));
     }
@@ -79,6 +82,7 @@ fn unpublished_events_need_consent(outbox: &Outbox) {
         publish(outbox, ["order", "dead"], event_type);
     }
     once(folder, 3, 1);
+    // An event that is queued for a replay counts as unpublished again.
     folder.ok(&["events", "replay", "--aggregate", "order/replayed", "--yes"]);
 
     for aggregate in ["order/replayed", "order/dead"] {
@@ -86,13 +90,15 @@ fn unpublished_events_need_consent(outbox: &Outbox) {
     }
     assert_eq!(outbox.number("SELECT (SELECT count(*) FROM postbox.outbox) + (SELECT count(*) FROM postbox.held)"), 0);
 
+    // The erasure has unblocked the aggregate. Its new event still needs consent while a second stream has not sent it.
     publish(outbox, ["order", "dead"], "order.placed");
     once(folder, 0, 1);
     outbox.configure(&format!("{PRINTS}\n[stream.audit]\nsink = 'stdout'"));
     erase(folder, "order/dead", &["--yes"]).failed_with(1, &["not published"]);
 }
 
-/// The rate limit keeps the events in the relay's memory.
+/// The rate limit keeps the events in the relay's memory. The lease is short, because `--discard` stalls a running relay's
+/// stream for up to one lease.
 fn a_relay_forgets_the_events_that_it_has_read(outbox: &Outbox) {
     outbox.configure(&format!("{PRINTS}\nrate_max = 0.1"));
     outbox.folder.ok(&["publish", "order", "other", "order.placed", "1"]);
@@ -123,6 +129,7 @@ fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Outbox) {
     without_archive.failed_with(1, &["source.archive is not set"]);
 
     assert!(erase(folder, "order/1", &["--yes"]).stdout.contains("1 in the archive"));
+    // The only line must be the other aggregate's event. A leftover temporary file, named `*.part`, would add one.
     let lines = folder.shell("gzip -dc archive/*/*; ls -A archive/*/ | grep part").stdout;
     assert!(lines.lines().count() == 1 && !lines.contains("SECRET"), "{lines}");
     assert_eq!(folder.json(&["events", "replay", "--archive", "--since", "1h", "--yes", "--json"])["changed"], 1);
@@ -188,6 +195,7 @@ fn source_keeps_a_command_away_from_other_tenants() {
         erase_in(source).failed_with(3, &["stores no event"]);
     }
 
+    // `--source` also limits other commands: the stream `main` does not read the second source.
     once(&folder, 0, 0);
     folder.run(&["pause", "main", "--source", "second"]).failed_with(1, &["main"]);
     assert!(folder.ok(&["pause", "--source", "second"]).stdout.contains("source second: stream other is paused"));

@@ -2,12 +2,16 @@
 //!
 //! A replay sends published events again. A stream is a named delivery of the outbox to one sink, with its own progress. In a
 //! command's JSON, `meant` counts the affected events by state.
+//!
+//! `failed_with` asserts an exit code and words of the error. The code is 1 for a failure, 2 for invalid usage, and 3 if no
+//! event matches. `Folder::new` uses SQLite, and `migrated` uses PostgreSQL.
 
 use crate::support::harness::{Folder, until};
 use crate::support::postgres::{execute, migrated};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
+/// Returns the event's id.
 fn publish(folder: &Folder, aggregate: &str, event_type: &str, payload: &str) -> String {
     folder.ok(&["publish", "order", aggregate, event_type, payload]).stdout.trim().to_owned()
 }
@@ -18,6 +22,7 @@ fn concurrent_replays(folder: &Folder) {
     let ids: Vec<String> =
         (0..12).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     relay.stdout.wait_until(|lines| lines.len() == 12);
+    // The relay prints an event before it records it as published, and the replay selects only published events.
     until("the events are recorded", || folder.json(&["events", "list", "--state", "pending", "--json"])[0].is_null());
 
     let replay = ["events", "replay", "--type", "order.*", "--yes"];
@@ -59,6 +64,7 @@ fn replayed_into_another_stream(folder: &Folder) {
     let ids: Vec<String> =
         (0..9).map(|n| publish(folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     let relay = folder.relay(&[]);
+    // Both streams print each of the nine events.
     relay.stdout.wait_until(|lines| lines.len() == 18);
     let pending = || folder.json(&["events", "list", "--state", "pending", "--json"]);
     until("both streams have recorded the events", || pending()[0].is_null());
@@ -105,6 +111,7 @@ fn a_new_stream_is_backfilled(folder: &Folder) {
 
     let replay = ["events", "replay", "--state", "skipped", "--stream", "new", "--yes", "--json"];
     assert_eq!(folder.json(&replay)["meant"]["skipped"], 5);
+    // Both streams have printed the three new events, and `new` adds the five old ones.
     let lines = relay.stdout.wait_until(|lines| lines.len() == 11);
     let events = lines.iter().map(|line| serde_json::from_str::<Value>(line).unwrap());
     let mut delivered: Vec<String> = events
@@ -189,6 +196,7 @@ fn archived_events_are_replayed_by_a_command() {
     assert_eq!(folder.json(&["events", "log", "--json"])[0]["selection"], "--type order.* --archive");
     relay.stop();
 
+    // The outbox is empty now, so a new stream can get the old events only from the archive.
     let new = "[stream.main]\nsink = \"stdout\"\n[stream.new]\nsink = \"stdout\"\nroutes = [{ topic = \"new\" }]\n";
     std::fs::write(folder.file("postbox.toml"), new).unwrap();
     let relay = folder.leading_relay();
@@ -211,6 +219,8 @@ fn events_are_found_and_shown(folder: &Folder) {
     let dead_now = || folder.json(&["events", "list", "--state", "dead", "--json"]).as_array().unwrap().len() == 1;
     until("the event is dead", dead_now);
     until("the event is published", || folder.json(&["trace", &published, "--json"])[0]["state"] == "published");
+
+    // The newest event is listed first. `1h` means an hour ago, and only the first slash ends an aggregate's type.
 
     for (selection, found) in [
         (vec![], vec![&published, &dead]),
@@ -242,6 +252,7 @@ fn events_are_found_and_shown(folder: &Folder) {
     folder.run(&["events", "retry"]).failed_with(2, &["without a terminal", "--yes"]);
     folder.run(&["events", "discard", "--yes"]).failed_with(2, &["specify which events"]);
     folder.run(&["events", "replay", "--state", "dead"]).failed_with(2, &["cannot replay events in the state dead"]);
+    // The error offers `2h` as an example of a valid time.
     folder.run(&["events", "list", "--since", "lately"]).failed_with(2, &["2h"]);
     folder.run(&["events", "replay", &published, "--to", "none", "--yes"]).failed_with(1, &["use one of: main"]);
     assert_eq!(folder.json(&["events", "log", "--json"]).as_array().unwrap().len(), 0, "nothing was changed");

@@ -70,6 +70,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
         |filters: &[&str]| folder.json(&[&["events", "list", "--json"], filters].concat()).as_array().unwrap().clone();
 
     let relay = folder.leading_relay();
+    // The correlation id has a quote, both wildcards of LIKE and a non-ASCII letter, which a search must take literally.
     publish("a", "13", "it's 100%_é");
     publish("b", "913", "other");
     until("both are dead", || status()["dead"] == 2);
@@ -78,6 +79,8 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     let [found] = &list(&["--header", header])[..] else { panic!("{:?}", list(&["--header", header])) };
     assert_eq!((&found["aggregate_id"], &found["state"]), (&"a".into(), &"dead".into()));
 
+    // A header must match exactly, and all filters must match. `--error` finds a literal substring, so `_` is no
+    // wildcard. It does not search the response body, which may quote a payload.
     for (filters, count) in [
         (&["--header", "correlation_id=OTHER"][..], 0),
         (&["--header", "correlation_id=othe"], 0),
@@ -99,6 +102,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
 
     folder.run(&["pause", "mian"]).failed_with(1, &["does not exist"]);
     folder.ok(&["pause", "--why", "deploying a fix"]);
+    // Pausing a paused stream changes nothing, so no admin operation is recorded.
     assert!(folder.json(&["pause", "--json"])["record"].is_null());
     relay.stderr.wait_for("stream paused");
 
@@ -107,6 +111,7 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
     assert_eq!(retried["changed"], 1);
     publish("a", "2", "later");
 
+    // The pause must survive a restart, and hold back both the retried event and the new one.
     relay.stop();
     let relay = folder.leading_relay();
     relay.stderr.wait_for("stream paused");
@@ -173,6 +178,7 @@ fn the_history_of_attempts_is_bounded(outbox: &Outbox) {
     outbox.wait_for("dead", 1);
 
     let failures = outbox.folder.json(&["events", "show", id.trim(), "--json"])["failures"].take();
+    // The history reports only the latest 20 of the 100 attempts, and is stored in at most `HISTORY_CHARS_MAX` characters.
     assert_eq!((failures.as_array().unwrap().len(), &failures[19]["attempts"]), (20, &100.into()));
     assert!(outbox.number("SELECT max(length(history)) FROM postbox.held") <= 8_000);
 }

@@ -1,4 +1,7 @@
 //! Checks that postbox accepts common variations of its input: spellings, units, encodings and other tools' URLs.
+//!
+//! `failed_with` asserts an exit code, and words on stderr. The code 1 means that the command failed, and 2 that its
+//! arguments or configuration are invalid. `messages(relay, n)` waits until the relay has printed n messages.
 
 use crate::support::harness::{Folder, until};
 use crate::support::postgres::{execute, fresh, migrated};
@@ -24,6 +27,7 @@ fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
     let refused = insert(r#"{"event_type":"other","kept":"1"}"#);
 
     let relay = folder.leading_relay();
+    // Numbers and booleans become text, and a null is dropped. `schema_version` and `Content-Type` set the event's fields.
     let expected = json!({
         "event_id": id, "event_type": "b", "aggregate_type": "a", "schema_version": "2", "tenant_id": "7", "test": "true"
     });
@@ -69,12 +73,14 @@ fn a_configuration_may_use_the_usual_spellings() {
 
     let settings = postbox_relay::config::Settings::load(Some(&folder.file("postbox.toml")), &variables.into());
     let settings = format!("{:?}", settings.unwrap());
+    // Both `MiB` and `MB` stand for 1,048,576 bytes.
     for value in
         ["604800s", "lease: 1.5s", "16777216", "Block", "CloudEventsBinary", ":1,127.0.0.1:2", "5242880", "SaslSsl"]
     {
         assert!(settings.contains(value), "no {value} in {settings}");
     }
 
+    // The key's password must be hidden, although it is written as a number.
     let printed = folder.ok(&["config", "print"]).stdout;
     assert!(
         printed.contains("sink = \"kafka\"") && printed.contains("brokers") && !printed.contains("424242"),
@@ -103,6 +109,7 @@ fn a_time_without_a_zone_names_the_zone_that_was_used() {
     let rows = "('a', 'early', 'b', '2026-12-24 14:59Z'), ('a', 'late', 'b', '2026-12-24 15:00Z')";
     execute(&database, &format!("INSERT INTO postbox.outbox ({columns}) VALUES {rows}"));
 
+    // `JST-9` is POSIX notation for UTC+9, where December 25 begins at the time of the event `late`.
     let listed = folder.env("TZ", "JST-9").ok(&["events", "list", "--since", "2026-12-25"]);
     assert!(listed.stdout.contains("late") && !listed.stdout.contains("early"), "{listed:?}");
     assert!(listed.stderr.contains("using UTC+09, which gives 2026-12-24T15:00:00Z"), "{listed:?}");
@@ -133,6 +140,7 @@ fn a_byte_order_mark_is_ignored() {
 
 #[test]
 fn variables_that_have_no_effect_cause_a_warning() {
+    // postbox does not expand `${PW}` in a file, so the warning names the variable that sets the key.
     let folder =
         Folder::with_config("[source]\nurl = 'postgres://h/d'\npassword = '${PW}'").env("POSTBOX_VERSION", "1");
     let warnings = folder.ok(&["config", "print"]).stderr;
@@ -145,6 +153,7 @@ fn variables_that_have_no_effect_cause_a_warning() {
     let overridden = folder.env("POSTBOX__SOURCE__PASSWORD", "${PW}");
     assert!(!overridden.ok(&["config", "print"]).stderr.contains("source.password"));
 
+    // A name that differs from a known one only in its underscores is an error instead of a warning.
     let mistyped = Folder::new().env("POSTBOX_SOURCE_URL", "sqlite:shop.db");
     mistyped.run(&["status"]).failed_with(2, &["did you mean POSTBOX__SOURCE__URL"]);
 }
@@ -155,6 +164,7 @@ fn the_relay_exits_when_its_reader_does() {
     folder.ok(&["migrate"]);
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
 
+    // The pipeline has the exit code of `head`, which is 0, so `echo` reports that of the relay.
     let piped = folder.shell("(timeout 170 postbox relay; echo \"exit $?\" >&2) | head -n 1");
     assert!(piped.stdout.contains(id.trim()), "{piped:?}");
     piped.failed_with(0, &["standard output is closed", "exit 1\n"]);

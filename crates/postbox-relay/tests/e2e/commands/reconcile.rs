@@ -17,7 +17,7 @@ use tokio::runtime::Runtime;
 const TABLE: &str =
     "CREATE TABLE outbox (id serial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text,
     payload text, created_at timestamp(6) DEFAULT current_timestamp(6), published_at timestamp(6) NULL)";
-/// Events of the type `bad` are dead, and those of the type `noise` are filtered.
+/// Events of the type `bad` match no route and become dead. Those of the type `noise` are filtered.
 const PRINT: &str = "[stream.main]\nsink = 'stdout'
     routes = [{ event_type = 'noise', ignore = true }, { event_type = 'order.*', topic = 'orders' }]";
 
@@ -63,6 +63,7 @@ fn finds_what_the_consumer_lacks(folder: &Folder, write: impl Fn(&[&str])) {
     let lines = relay.stdout.wait_until(|lines| lines.len() == 3);
     until("all events are settled", || is_drained(folder) && folder.json(&["status", "--json"])[0]["dead"] == 1);
     relay.stop();
+    // With the relay stopped, this event stays pending, so it must not count as missing.
     write(&["order.placed"]);
     accept(&lines[0]);
     accept(&lines[2]);
@@ -70,11 +71,13 @@ fn finds_what_the_consumer_lacks(folder: &Folder, write: impl Fn(&[&str])) {
     let report = reconcile(folder, 3, &inbox);
     assert_eq!(report["streams"][0]["excluded"], json!({ "dead": 1, "filtered": 1, "pending": 1 }));
 
+    // A resend needs `--yes`, and still exits with 3. Once its replay is queued, the event no longer counts as missing.
     folder.run(&[&["reconcile", "--resend"][..], &inbox].concat()).failed_with(2, &["1 missing", "--yes"]);
     reconcile(folder, 3, &[&inbox[..], &["--resend", "--yes"]].concat());
     assert_eq!(reconcile(folder, 0, &inbox)["streams"][0]["excluded"]["replay"], 1);
 
     let relay = folder.leading_relay();
+    // The relay sends the replay and the pending event, which brings the inbox to four ids.
     let resent = relay.stdout.wait_until(|lines| lines.len() == 2);
     let ids = Vec::from_iter(resent.iter().map(|line| accept(line)));
     assert!(missing(&report).len() == 1 && ids.contains(&missing(&report)[0].into()), "{report}");
@@ -153,6 +156,7 @@ fn an_inbox_on_postgres_or_mysql() {
         .env("POSTBOX__SOURCE__SCHEMA", &schema)
         .ok(&["migrate", "inbox"]);
     let id = ids[0].replace('-', "");
+    // The columns are `event_id`, `consumer`, `accepted_at` and `duplicates`.
     mysql.run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0)")).unwrap();
 
     for (url, schema) in [(&*url, "postbox"), (&mysql.url(&schema), &schema)] {
@@ -160,10 +164,12 @@ fn an_inbox_on_postgres_or_mysql() {
         assert_eq!(missing(&report), [&ids[1]]);
     }
 
+    // `accept_newer` is the version guard. It keeps no event ids, so an absent id no longer proves a loss.
     execute(&database, "SELECT postbox.accept_newer('billing', 'order', '1', 1)");
     let report = reconcile(&outbox.folder, 4, &["--inbox", &url, "--consumer", "billing"]);
     assert!(report.to_string().contains("version guard"));
 
+    // Both durations count back from now, so this period ends before it starts.
     outbox.folder.run(&["reconcile", "--since", "1h", "--until", "2h"]).failed_with(2, &["the period is empty"]);
 }
 
@@ -190,7 +196,8 @@ fn drain(outbox: &Outbox) {
     relay.stop();
 }
 
-/// `lose` removes exactly these events from the destination.
+/// Asserts that all three events are found, that `lost` are reported after `lose` has removed them from the destination,
+/// and that a resend restores them.
 fn finds_and_resends(outbox: &Outbox, lost: &[String], lose: impl FnOnce()) {
     assert_eq!(reconcile(&outbox.folder, 0, &[])["streams"][0]["found"], 3);
 
@@ -214,11 +221,13 @@ fn a_redis_stream() {
         run(&format!("XDEL {} {}", stream.topic(), entries[1].0));
     });
 
+    // Trimming is ordinary retention, so the two trimmed events are not verifiable, rather than missing.
     let stream = runtime.block_on(redis::Stream::shared()).unwrap();
     let (outbox, _) = to_target("redis", &stream, "");
     run(&format!("XTRIM {} MAXLEN 1", stream.topic()));
     assert_eq!(reconcile(&outbox.folder, 4, &[])["streams"][0]["not_verifiable"], 2);
 
+    // Redis does not count deleted and trimmed entries apart, so a further deletion at the start looks like trimming.
     let entries: Vec<(String, ::redis::Value)> =
         runtime.block_on(server.run(&format!("XRANGE {} - +", stream.topic()))).unwrap();
     run(&format!("XDEL {} {}", stream.topic(), entries[0].0));
@@ -257,6 +266,7 @@ fn a_message_deleted_from_the_middle_of_a_limited_nats_stream_is_missing() {
     let config = Config { max_messages: 3, ..Config::default() };
     let stream = runtime.block_on(Box::pin(nats::Stream::shared(config))).unwrap();
     let (outbox, ids) = delivered("nats", &format!("topic = '{}'", stream.topic()), &stream.options(), 4);
+    // The limit has removed the first of the four messages, which is not verifiable. NATS numbers messages from 1.
     assert!(runtime.block_on(stream.stream.delete_message(3)).unwrap());
 
     let report = reconcile(&outbox.folder, 3, &[]);
@@ -268,6 +278,7 @@ fn a_message_deleted_from_the_middle_of_a_limited_nats_stream_is_missing() {
 fn thousands_of_events_are_resent_from_a_table_without_statistics() {
     let outbox = Outbox::postgres();
     outbox.configure(PRINT);
+    // Autovacuum would analyze the outbox's partitions, and so give the planner statistics.
     for bin in 0..6 {
         outbox.sql(&format!("ALTER TABLE postbox.outbox_{bin} SET (autovacuum_enabled = off)"));
     }
@@ -291,8 +302,10 @@ fn a_nats_stream() {
     let stream = create(Config::default());
     let (outbox, ids) = to_target("nats", &stream, "");
     finds_and_resends(&outbox, &ids[1..2], || assert!(runtime.block_on(stream.stream.delete_message(2)).unwrap()));
+    // The command reads through a temporary consumer, which it must not leave behind.
     assert_eq!(runtime.block_on(stream.stream.get_info()).unwrap().state.consumer_count, 0);
 
+    // The limit removes two of the three messages. A stream with work queue retention cannot be verified at all.
     for (config, unverifiable) in [
         (Config { max_messages: 1, ..Config::default() }, 2),
         (Config { retention: RetentionPolicy::WorkQueue, ..Config::default() }, 3),
@@ -332,6 +345,7 @@ fn a_kafka_topic_with_each_envelope() {
         finds_and_resends(&outbox, &ids, || outbox.configure(&config.replace(&topic, &empty)));
     }
 
+    // Retention and compaction remove records on purpose, so in both cases an absent event is not verifiable.
     let ((outbox, _), topic) = to_new_topic("plain", &[]);
     let admin: rdkafka::admin::AdminClient<_> =
         rdkafka::ClientConfig::new().set("bootstrap.servers", broker.bootstrap()).create().unwrap();

@@ -56,17 +56,21 @@ fn an_index_changes_no_result(outbox: &Outbox) {
     let counts = |results: &[Value; 8]| results.each_ref().map(|rows| rows.as_array().unwrap().len());
 
     let without_indexes = results();
+    // `order/x/7` has the events 7, 107 and 207, and `c7` has 7 and 157. `order/x` matches nothing, because an id must
+    // match in full, while `order` alone selects the whole type. No event is pending or has the long header yet.
     assert_eq!(counts(&without_indexes), [3, 0, 2, 1, 1, 0, 0, 300]);
 
     let indexes = ["--aggregate", "--header", "correlation_id", "--header", "x-n.1", "--json"];
     let change = |action| folder.json(&[&["events", "index", action], &indexes[..]].concat());
     assert_eq!(folder.json(&["events", "index", "--json"]), json!([]));
+    // The command prints the indexes that exist afterwards. Creating them again must change nothing.
     for _ in 0..2 {
         assert_eq!(change("create"), json!(["aggregate", "header correlation_id", "header x-n.1"]));
     }
     assert_eq!(results(), without_indexes);
     folder.ok(&["check"]);
 
+    // The index must not make the insert of a long value fail.
     folder.ok(&["publish", "order", "1", "e", "0", "--header", &long_header]);
     assert_eq!(counts(&results()), [3, 0, 2, 1, 1, 1, 1, 301]);
     assert_eq!(change("drop"), json!([]));
@@ -122,6 +126,7 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     // Two shards of `main`, and one of `audit`.
     relay.stderr.wait_until(|lines| count(lines, "lease acquired") >= 3);
 
+    // With two streams, the command needs a name, and lists the choices.
     folder.run(&["pause"]).failed_with(2, &["audit, main"]);
     folder.ok(&["pause", "main"]);
     relay.stderr.wait_until(|lines| count(lines, "stream paused") >= 2);
@@ -134,6 +139,7 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     until("the pause is a metric", || {
         crate::monitoring::metrics(&address).get("postbox_paused_streams{stream=\"main\"}") == Some(&1.0)
     });
+    // Waits until `/readyz` succeeds: a paused stream must not make the relay unready.
     crate::monitoring::ready(&relay);
 
     folder.ok(&["resume", "main"]);

@@ -76,7 +76,9 @@ mod passes_on {
         let scratch = assert_passes(&outbox);
         assert!(runtime.block_on(target.received()).unwrap().is_empty(), "the live destination got a message");
 
-        // Redis creates a stream with its first message, and an AMQP broker names a temporary queue itself.
+        // A second run on the scratch destination must fail, which shows that the first run has removed it. That does
+        // not work for Redis, which creates a stream with its first message, or for AMQP, whose broker names a
+        // temporary queue itself.
         if !["redis", "amqp"].contains(&sink) {
             let removed = outbox.folder.run(&["verify", "--yes", "--destination", &scratch, "--timeout", "5s"]);
             removed.failed_with(1, &["the checks cannot run"]);
@@ -126,6 +128,8 @@ mod passes_on {
     }
 }
 
+/// A webhook cannot be read back, so the checks use a destination in memory. One that succeeds there reports "the check
+/// held", but counts as not verified.
 #[test]
 fn an_unreadable_sink_is_skipped_and_gets_no_events() {
     let outbox = Outbox::sqlite();
@@ -136,6 +140,7 @@ fn an_unreadable_sink_is_skipped_and_gets_no_events() {
     exited.failed_with(4, &["cannot be read back"]);
     assert!(exited.stdout.contains(r#"tests="6" failures="0" errors="0" skipped="6""#), "{exited:?}");
     assert_eq!(exited.stdout.matches("the check held").count(), 6, "{exited:?}");
+    // On SQLite, the scratch outbox is a file, which must be gone afterwards.
     assert!(receiver.accepted().is_empty() && !outbox.folder.shell("ls").stdout.contains("verify"));
 }
 
@@ -144,6 +149,7 @@ fn the_database_checks_pass_on_mysql() {
     let server = postbox_testkit::services::MariaDb::shared();
     let folder = Folder::new().env("DATABASE_URL", &server.url(&server.create_database()));
 
+    // No sink is configured, so these checks also use a destination in memory.
     let exited = folder.run(&["verify", "--yes", "--json", "--timeout", "3m"]);
     assert_eq!((exited.code, exited.stdout.matches("the check held").count()), (Some(4), 6), "{exited:?}");
     assert_eq!(server.run("root", "SHOW DATABASES LIKE 'postbox_verify%'").unwrap(), "");

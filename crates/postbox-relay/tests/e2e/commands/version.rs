@@ -1,4 +1,6 @@
 //! `postbox --version`, and the build script that finds its commit. Cargo runs the script for an empty crate.
+//!
+//! The script takes the commit from the file that `cargo package` adds, or else from git, or else from `RELAY_BUILD_COMMIT`.
 
 use crate::support::harness::Folder;
 use serde_json::Value;
@@ -20,6 +22,7 @@ fn create_sources(root: &Path) {
 
 fn git(root: &Path, args: &[&str]) -> String {
     let mut command = Command::new("git");
+    // Neither the user's git configuration nor a hook's `GIT_DIR` may affect the test's repository.
     command.current_dir(root).env_clear().env("PATH", std::env::var_os("PATH").unwrap());
     command.args(["-c", "user.name=Test", "-c", "user.email=test@example.com"]);
 
@@ -41,7 +44,7 @@ fn create_repository(root: &Path) -> String {
     commit(root, "first")
 }
 
-/// `variable` is the value of `RELAY_BUILD_COMMIT`.
+/// `variable` is the value of `RELAY_BUILD_COMMIT`. An empty value counts as unset.
 fn cargo_check(root: &Path, variable: &str) -> Output {
     let mut command = Command::new(env!("CARGO"));
     command.args(["check", "--offline", "--message-format=json", "--target-dir", "target"]);
@@ -61,6 +64,7 @@ impl Build {
 
     fn version(&self) -> &str {
         let script = self.0.iter().find(|message| message["reason"] == "build-script-executed").unwrap();
+        // `env` has pairs of name and value, and the script sets only `RELAY_LONG_VERSION`.
         script["env"][0][1].as_str().unwrap()
     }
 
@@ -94,6 +98,8 @@ fn the_commit_follows_head() {
     assert_version(root, "", &first);
     assert_version(root, "", &commit(root, "on a branch with a file"));
 
+    // Packing removes the branch's file, which the script watches. It must notice a commit even if that file is missing at
+    // both builds, and also when the file comes back.
     git(root, &["pack-refs", "--all"]);
     Build::run(root, "");
     let packed = commit(root, "on a packed branch");
@@ -127,6 +133,7 @@ fn a_copy_never_shows_the_commit_of_another_repository() {
     create_sources(&copy);
     create_repository(folder.path());
 
+    // The script trusts only a repository that tracks the crate at `crates/postbox-relay`.
     assert_version(&copy, "", "1.2.3");
 
     // The path is the real one here, but the files are untracked.
@@ -163,6 +170,7 @@ fn a_build_without_git_shows_no_commit() {
     create_sources(folder.path());
     create_repository(folder.path());
 
+    // The compiled script runs on its own, with a `PATH` that has no git.
     let build = Build::run(folder.path(), "");
     let mut script = Command::new(build.artifact("custom-build")["filenames"][0].as_str().unwrap());
     let output = script.current_dir(folder.file(CRATE)).env_clear().env("PATH", folder.path()).output().unwrap();

@@ -59,15 +59,19 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
     let everything = format!("{found}{event}{group}{}", api.get("overview"));
     assert!(!everything.contains(QUOTED) && !everything.contains("private"), "{everything}");
 
+    // The group's error is percent-encoded for the query. A GET of an operation only previews it.
     let error = String::from_iter(group["error"].as_str().unwrap().bytes().map(|byte| format!("%{byte:02x}")));
     let retry = format!("operations/retry?error_pattern={error}&aggregate=order/1");
     assert_eq!(api.get(&format!("operations/discard?error_pattern={error}"))["total"], 2);
+
+    // These are refused because two events match, because a discard needs a filter, and because `expected` is missing.
     api.post("operations/discard?state=dead", &json!({ "expected": 1 }), 409);
     api.post("operations/discard", &json!({ "expected": 2 }), 400);
     api.post(&retry, &json!({}), 400);
 
     assert_eq!(api.post("streams/main/pause", &json!({ "operator": "ada" }), 200)["paused"], true);
     assert!(problems(&api.get("overview")).contains(&"paused"));
+    // The stream's name is misspelled on purpose.
     api.post("streams/mian/pause", &json!({}), 422);
 
     receiver.fix();
@@ -75,6 +79,7 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
     api.post("streams/main/resume", &json!({}), 200);
     api.post("operations/discard?aggregate=order/2", &json!({ "expected": 1 }), 200);
     api.post("operations/replay?aggregate=order/3&rate=10", &json!({ "expected": 1 }), 200);
+    // The webhook accepts order 3, the retry of order 1, and the replay of order 3.
     until("the retry and the replay arrive", || receiver.accepted().len() >= 3);
 
     let log = api.get("operations")["operations"].take();
@@ -94,6 +99,8 @@ fn a_request_that_is_not_understood_is_refused() {
     let dashboard = outbox.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
 
+    // In order: an unknown parameter, an empty value, a repeated parameter, an unknown state, a time without a zone,
+    // a header without a value, a NUL, an id that is no UUID, and a limit above 500.
     for query in [
         "aggregat=order",
         "type=",
@@ -112,6 +119,7 @@ fn a_request_that_is_not_understood_is_refused() {
     api.call("GET", &format!("events/{}", uuid::Uuid::nil()), "", 404);
     api.call("GET", "operations/delete", "", 404);
     api.call("POST", "streams/main/pause", "{", 400);
+    // The log shows the reason as `why`, but a request must call it `reason`.
     api.post("streams/main/pause", &json!({ "why": "a typo" }), 400);
     assert_eq!(api.send("DELETE /api/v1/events", &[], "").status, 405);
 }
@@ -133,6 +141,8 @@ fn the_demo_has_failures_that_a_retry_repairs() {
     let api = Client::of(&relay);
     assert!(relay.stderr.wait_for("fail on purpose").contains(&api.address));
 
+    // The demo's billing service rejects its three invoices with two different errors, and accepts them on an
+    // operator's retry.
     until("the invoices are dead", || api.get("operations/retry?state=dead")["total"] == 3);
     assert_eq!(api.get("dead-letters")["groups"].as_array().unwrap().len(), 2);
     let id = api.get("events?header=correlation_id=checkout-1&state=dead")["events"][0]["event_id"].take();
@@ -146,6 +156,7 @@ fn the_demo_has_failures_that_a_retry_repairs() {
 /// An event is overtaken if a later one of its aggregate was published first.
 #[test]
 fn the_preview_of_a_retry_warns_of_overtaken_events() {
+    // No route matches `placed`, so that event becomes dead, and `cancelled` overtakes it.
     let config = "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'cancelled', topic = 'orders' }]";
     let folder = Folder::with_config(config).env("DATABASE_URL", "sqlite:shop.db");
     folder.ok(&["migrate"]);

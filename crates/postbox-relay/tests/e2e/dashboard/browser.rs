@@ -53,6 +53,7 @@ fn the_on_call_story_in_chromium() {
         outbox.folder.ok(&["publish", "order", aggregate, event_type, payload, "--header", &header]);
     };
     publish("41", "order.placed", r#"{"total": 5}"#, "checkout-41");
+    // The customer is 2^53 + 1, which a JavaScript number would round. The page must show it exactly.
     publish("42", "invoice.requested", r#"{"total": 13, "customer": 9007199254740993}"#, "checkout-42");
     publish("43", "invoice.requested", r#"{"total": 13}"#, "checkout-43");
     publish(MARKUP, MARKUP, &format!("\"13 {MARKUP}\""), MARKUP);
@@ -64,6 +65,7 @@ fn the_on_call_story_in_chromium() {
     node.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")).env("DATABASE_URL", database_url(&outbox));
     run(node.env("RECEIVER", &receiver.url));
 
+    // The script has repaired the webhook, retried the event of order 42, and discarded the one with markup.
     let accepted = receiver.accepted();
     assert_eq!(accepted.iter().filter(|body| body.contains("9007199254740993")).count(), 1, "{accepted:?}");
     assert!(!accepted.iter().any(|body| body.contains(MARKUP)), "a discarded event was sent: {accepted:?}");
@@ -72,6 +74,7 @@ fn the_on_call_story_in_chromium() {
 
 #[test]
 fn a_tenant_is_found_and_repaired_in_chromium() {
+    // `ODD_NAME` has characters that need escaping in HTML and in URLs.
     let shops = Shops::new(&["acme", "idle", ODD_NAME], &tokens());
     shops.add_unmigrated("broken");
     shops.publish("acme", "13");
@@ -83,6 +86,7 @@ fn a_tenant_is_found_and_repaired_in_chromium() {
 
     run(tests_of("tenants", &relay).env("TENANT", ODD_NAME));
 
+    // The script repairs only the tenant that it was given, which must not affect the other one.
     assert_eq!(shops.dead(ODD_NAME), 0);
     assert_eq!(shops.dead("acme"), 1);
     relay.stop();

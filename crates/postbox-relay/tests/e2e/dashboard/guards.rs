@@ -14,6 +14,7 @@ fn only_loopback_goes_without_a_token() {
     Folder::new().run(&["dashboard", "--listen", "0.0.0.0:0"]).failed_with(2, &["needs a token"]);
     for (keys, words) in [
         ("listen = '0.0.0.0:0'", "needs a token"),
+        // A further host name means that the dashboard is reached from elsewhere, as through a proxy.
         ("hosts = ['a.example']", "needs a token"),
         ("token = 'short'", "at least 16"),
     ] {
@@ -41,9 +42,11 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
     let truncated = ("authorization", &full_bearer[..full_bearer.len() - 1]);
     let events = "GET /api/v1/events";
     let own_origin = format!("http://{}", client.address);
+    // A URI may have 8 KiB.
     let too_long = format!("{events}?type={}", "x".repeat(9_000));
 
     for (request, headers, status) in [
+        // The pages and the API's description hold no data, so they need no token.
         ("GET /", &[][..], 200),
         ("GET /api/v1/openapi.json", &[], 200),
         ("GET /package.json", &[full], 404),
@@ -53,11 +56,14 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
         (events, &[read], 200),
         (PAUSE, &[read], 403),
         ("POST /api/v1/operations/retry", &[read], 403),
+        // Refusing unknown host names prevents DNS rebinding. Loopback addresses need no entry in `hosts`.
         ("GET /", &[("host", "other.example")], 421),
         (events, &[full, ("host", "localhost.other.example:80")], 421),
         (events, &[full, ("host", "Postbox.example:443")], 200),
         (events, &[full, ("host", "[::1]:7677")], 200),
         (events, &[full, ("origin", &own_origin)], 200),
+        // No other origin may make a browser send a request. `same-site` includes other ports and subdomains, and a browser
+        // posts `text/plain` without a CORS preflight.
         (PAUSE, &[full, ("origin", "http://other.example")], 403),
         (PAUSE, &[full, ("origin", "null")], 403),
         (PAUSE, &[full, ("sec-fetch-site", "same-site")], 403),
@@ -70,6 +76,7 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
         assert!(!response.head.contains("access-control"));
     }
 
+    // A body may have 16 KiB. None of the refused requests may have paused the stream.
     assert_eq!(client.send(PAUSE, &[full], &" ".repeat(17_000)).status, 413);
     assert!(outbox.folder.json(&["status", "--json"])[0]["paused"].is_null());
     assert_eq!(client.send(PAUSE, &[full], "{}").status, 200);
@@ -86,13 +93,14 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
     let client = Client::of(&relay);
     relay.stdout.wait_for(&outbox.publish("before"));
 
-    // Searches wait for this lock, and lease renewals do not.
+    // Searches wait for this lock, and lease renewals do not. A prepared transaction keeps it after the session has ended.
     execute(database, &format!("BEGIN; LOCK postbox.outbox; PREPARE TRANSACTION '{database}'"));
     let lease_end = || outbox.number("SELECT extract(epoch FROM max(until))::bigint FROM postbox.lease");
     let first_end = lease_end();
     let is_renewed = AtomicBool::new(false);
 
     std::thread::scope(|scope| {
+        // 80 clients exceed the dashboard's limits of 64 connections and 4 concurrent queries.
         for _ in 0..80 {
             scope.spawn(|| {
                 while !is_renewed.load(SeqCst) {

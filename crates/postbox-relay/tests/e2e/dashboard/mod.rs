@@ -37,6 +37,8 @@ impl Client {
     }
 
     /// Sends `request`, such as `GET /`. The headers replace the default host and content type.
+    /// The request is written by hand, so that a test controls each header. The dashboard closes the connection after
+    /// responding.
     fn send(&self, request: &str, headers: &[(&str, &str)], body: &str) -> Response {
         let length = body.len().to_string();
         let defaults = [("host", &*self.address), ("content-type", "application/json"), ("content-length", &length)];
@@ -51,6 +53,7 @@ impl Client {
         // A server that refuses a body without reading it resets the connection after its response.
         let _ = stream.read_to_string(&mut text);
         let (head, body) = text.split_once("\r\n\r\n").unwrap();
+        // The status code follows the nine bytes of "HTTP/1.1 ".
         Response { status: head[9..12].parse().unwrap(), head: head.into(), body: body.into() }
     }
 

@@ -12,6 +12,7 @@ use crate::support::postgres::{execute, fresh};
 use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::{Value, json};
 
+/// A tenant's name that needs escaping in HTML, SQL and URLs. Unescaped, it could also pass for the parameter `tenant=acme`.
 pub(super) const ODD_NAME: &str = "<script>alert(1)</script> \"o'Neil\" a/b?tenant=acme&c#d %41+é";
 
 /// Tenants that a table lists. Their webhook rejects each payload with `13` in it.
@@ -116,6 +117,7 @@ fn the_worst_tenants_come_first() {
     let summary = api.get("tenants");
     assert_eq!(column(&summary["tenants"], "name"), json!(["unmigrated", "two dead", "one dead", "Acme"]));
     assert_eq!(column(&summary["tenants"], "dead"), json!([null, 2, 1, 0]));
+    // The unmigrated tenant is failing. Dead events are only a warning.
     assert_eq!(summary["states"], json!({ "failing": 1, "late": 0, "warning": 2, "paused": 0, "ok": 1 }));
     assert_eq!(summary["health"], "failing");
     assert!(!summary.to_string().contains(QUOTED), "{summary}");
@@ -146,6 +148,7 @@ fn a_request_sees_and_changes_only_its_tenant() {
     api.get(&format!("events/{odd_event}?{odd}"));
     api.call("GET", &format!("events/{acme_event}?{odd}"), "", 404);
 
+    // A GET previews the operation. The POST performs it, and passes the previewed count as `expected`.
     let discard = format!("operations/discard?state=dead&{odd}");
     assert_eq!(api.get(&discard)["total"], 1);
     assert_eq!(api.post(&discard, &json!({ "expected": 1 }), 200)["changed"], 1);
@@ -198,6 +201,7 @@ fn without_tenants_the_parameter_is_unknown() {
     assert!(!api.get("session").to_string().contains("tenant"));
 }
 
+/// A relay holds a tenant's leases only during its turn, so a shard without an owner is normal.
 #[test]
 fn a_tenant_without_a_relay_is_healthy() {
     let shops = Shops::new(&["idle", "new"], "");
@@ -231,12 +235,14 @@ fn a_failed_listing_is_a_problem_beside_the_last_result() {
     let summary = api.get("tenants");
     assert_eq!(summary["health"], "failing");
     assert_eq!(column(&summary["tenants"], "name"), json!(["acme"]));
+    // The tenant cannot be looked up without the listing. The API reports such a refusal as 422.
     api.call("GET", "events?tenant=acme", "", 422);
 
     let relay = shops.folder.relay(&[]);
     let of_relay = Client::of(&relay);
     until("the relay's reason is shown too", || {
         let problems = of_relay.get("tenants")["problems"].take();
+        // The first problem is the dashboard's own failed listing, which belongs to no stream.
         column(&problems, "stream") == json!([null, "main"]) && problems[1]["severity"] == "failing"
     });
 
@@ -252,6 +258,7 @@ fn a_request_does_not_wait_for_a_slow_survey() {
     let database = execute(&shops.listing, "SELECT db FROM shops")[0][0].clone().unwrap();
     let (dashboard, api) = shops.dashboard(&[]);
 
+    // The lock blocks the survey. A prepared transaction keeps it after `execute` has closed its connection.
     execute(&database, &format!("BEGIN; LOCK postbox.lease; PREPARE TRANSACTION '{database}'"));
     let waiting = api.get("tenants");
     execute(&database, &format!("COMMIT PREPARED '{database}'"));
@@ -269,6 +276,7 @@ fn connections_to_tenants_do_not_pile_up() {
     let (dashboard, api) = shops.dashboard(&[]);
 
     until("all tenants are surveyed", || api.get("tenants")["totals"]["tenants"] == 4);
+    // The dashboard keeps the connections of two tenants (`SERVICES_MAX`), for five seconds (`SERVICE_LIFETIME`).
     until("only two tenants stay connected while all are in use", || {
         for name in names {
             api.get(&format!("events?tenant={name}"));

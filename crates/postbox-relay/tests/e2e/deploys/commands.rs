@@ -28,16 +28,18 @@ fn a_renamed_consumer_repeats_nothing(server: Server) {
     site.deliver("second");
 
     site.postbox("consumers rename billing invoicing --yes");
+    // A process that starts with the old name must not bring that consumer back.
     site.run("--consumer billing").stop();
     site.deliver("third");
     assert_eq!(site.apply("billing"), "");
 
-    // A rollback, and a second attempt.
+    // The hint renames the consumer back, as after a rollback. It then has the events that were queued under either name.
     site.follow(&old.stderr.wait_for("was renamed"), "was renamed", "");
     site.deliver("fourth");
     assert_eq!(site.apply("billing"), "second third fourth");
     site.postbox("consumers rename billing invoicing --yes");
 
+    // The inbox has moved with the name, so it drops the four replayed events.
     site.postbox("events replay --since 1h --yes");
     site.deliver("fifth");
     old.stop();
@@ -58,6 +60,7 @@ fn a_late_rename_merges_both_names(server: Server) {
     site.deliver("fourth");
     assert!(site.postbox("check").contains("consumer billing seems abandoned"));
 
+    // The hint is to rename `billing`. The merged inbox has `first` and `third`, so the backfill repeats neither.
     site.follow(&new.stderr.wait_for("subscribes now"), "subscribes now", "billing");
     site.postbox("consumers backfill invoicing --since 7d --yes");
     site.deliver("fifth");
@@ -67,6 +70,7 @@ fn a_late_rename_merges_both_names(server: Server) {
     new.stop();
 }
 
+/// Only `new` has queued `paid`. After the merge, that event must still be between the two that both consumers had.
 fn a_merge_keeps_the_order_of_further_types(server: Server) {
     let site = Site::new(server);
     site.postbox("consumers add old --type placed --type shipped --yes");
@@ -120,6 +124,7 @@ fn a_renamed_consumer_keeps_its_position_in_a_broker(server: Server) {
     site.wait_for_queued("invoicing", 1);
 
     assert_eq!(site.apply("invoicing"), "second");
+    // A receiver that had lost its position would have read `first` again, and counted it as a duplicate.
     assert_eq!(site.sql("SELECT duplicates FROM postbox.queue_receiver WHERE consumer = 'invoicing'"), [["0"]]);
     old.stop();
     new.stop();
@@ -128,6 +133,7 @@ fn a_renamed_consumer_keeps_its_position_in_a_broker(server: Server) {
 fn history_comes_first_and_only_to_its_consumer(server: Server) {
     let site = Site::new(server);
     let running = site.run("--consumer billing");
+    // A backfill stores 500 events per transaction, so 700 need more than one.
     let mut published = Vec::from_iter((0..700).map(|number| format!("e{number}")));
     site.deliver(&published.join(" "));
     site.postbox("consumers add bystander --yes");
@@ -150,7 +156,7 @@ fn history_comes_first_and_only_to_its_consumer(server: Server) {
     assert_eq!(Vec::from_iter(applied.join(" ").split_whitespace()), published);
     assert_eq!(site.apply("bystander"), published[700..].join(" "));
 
-    // A backfilled event has the same content as one that the stream delivers.
+    // A backfilled event has the same content as one that the stream delivers. The other copy is in the queue of `billing`.
     site.postbox("consumers add copy --type e0 --since 1h --yes");
     let content = "SELECT topic, concat(headers), content_type, payload FROM postbox.queue WHERE event_type = 'e0'";
     let copies = site.sql(content);
@@ -166,6 +172,7 @@ fn history_does_not_follow_newer_effects_without_consent(server: Server) {
     site.deliver("paid");
     assert_eq!(site.apply("eager"), "paid");
 
+    // The hint is to backfill. `slow` has applied nothing yet, so `placed` can still come first.
     site.follow(&late.stderr.wait_for("consumer slow subscribes now"), "needs them", "");
     assert_eq!(site.apply("slow"), "placed paid");
 
@@ -176,6 +183,8 @@ fn history_does_not_follow_newer_effects_without_consent(server: Server) {
     running.stop();
 }
 
+/// The inbox keeps ids for 30 days, so it cannot tell whether `billing` has applied an event of 40 days ago. The new
+/// consumer `search` has forgotten no ids, and so gets the event.
 fn history_that_the_inbox_may_have_forgotten_is_left_out(server: Server) {
     let site = Site::new(server);
     let running = site.run("--consumer billing");
@@ -183,6 +192,7 @@ fn history_that_the_inbox_may_have_forgotten_is_left_out(server: Server) {
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
          VALUES ('order', '1', 'old', now() - INTERVAL '40' DAY)",
     );
+    // `postbox run` delivers what is due before it stops.
     running.stop();
     assert_eq!(site.apply("billing"), "old");
     site.sql("DELETE FROM postbox.inbox");

@@ -1,6 +1,8 @@
 //! Tests that the leading relay serves every declared consumer, whether a file, an option, a worker or SQL has declared it.
 //!
-//! A declaration is what one process or migration has stored about a consumer: its types, topics and policy.
+//! `run` starts `postbox run`, and `lead` also waits for its lease. `queue_file` and `broker_file` write a
+//! configuration with these consumers and their further keys. The first delivers straight to the queue, and the second
+//! through Redis.
 //!
 //! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
 //! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `follow_hint` runs
@@ -36,6 +38,7 @@ fn an_old_leader_serves_the_consumers_of_other_files(server: Server) {
     site.deliver("after");
     other.stop();
 
+    // `billing` is served even after its process has stopped. `search` asks for a topic that no event has.
     assert_eq!(["billing", "mail", "search"].map(|name| site.apply(name)), ["before during after", "during after", ""]);
 }
 
@@ -46,6 +49,7 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
     site.deliver("paid placed");
 
     let id = &site.sql("SELECT event_id FROM postbox.outbox WHERE event_type = 'paid'")[0][0];
+    // The trace lists the stream first, and the consumer second.
     assert_eq!(site.folder.json(&["trace", id, "--json"])[1]["state"], "ignored");
     assert_eq!(site.folder.json(&["reconcile", "--consumer", "billing", "--json"])["streams"][0]["ignored"], 1);
 
@@ -55,11 +59,12 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
     site.deliver("paid");
 
     new.stderr.wait_for("has ignored events that it wants now: 1 of \"paid\"");
+    // The suggested command brings the first `paid`, which the consumer had ignored.
     follow_hint(&site.folder, "has ignored events");
     assert_eq!(site.apply("billing"), "paid placed paid");
 
-    // After a rollback and the grace period, the type lapses.
-    // A type lapses when nobody declares it any more. The consumer then ignores its events.
+    // Stopping the new process is a rollback. Its declaration lapses a grace period after `replaced_us`, which the test
+    // backdates. The consumer then ignores the type `paid` again.
     new.stop();
     until("the type lapses", || {
         site.sql("UPDATE postbox.queue_declaration SET replaced_us = 0");
@@ -94,6 +99,7 @@ fn a_receiver_serves_the_types_of_a_newer_one(server: Server) {
 
 fn a_worker_declares_a_consumer_without_a_file(server: Server) {
     let site = Site::new(server);
+    // A test `Worker` declares the given types, and adds a row to the table `effect` for each event that it applies.
     site.create_effects();
     site.call("subscribe('mail')").unwrap();
     let relay = site.folder.leading_relay();
@@ -103,7 +109,7 @@ fn a_worker_declares_a_consumer_without_a_file(server: Server) {
     site.publish("placed paid");
     until("both have applied it", || site.sql("SELECT 1 FROM effect").len() == 2);
 
-    // The first event was in the queue, so the worker has ignored it.
+    // `mail` has ignored both `placed` events. The first was queued before the declaration, so its worker has ignored it.
     assert_eq!(site.sql("SELECT count(*) FROM postbox.queue_ignored WHERE consumer = 'mail'"), [["2"]]);
     until("it has metrics", || {
         metrics(&address(&relay)).contains_key("postbox_consumer_dead_events{consumer=\"later\"}")
@@ -122,6 +128,7 @@ fn the_first_file_can_be_rolled_back(server: Server) {
         running.stop();
     }
 
+    // The rollback to `--consumer` removes neither the consumer `mail` nor the policy that the file has declared.
     assert_eq!(["billing", "mail"].map(|name| site.apply(name)), ["first second third", "second third"]);
     assert_eq!(site.folder.json(&["consumers", "--json"])[0]["policy"]["attempts_max"], 3);
 }
@@ -129,6 +136,8 @@ fn the_first_file_can_be_rolled_back(server: Server) {
 fn a_bad_declaration_changes_nothing(server: Server) {
     let site = Site::new(server);
 
+    // Types must be a list of exact names that is not empty. `topics` must be a list too, `attempts_max` positive, and
+    // `dead_blocks` a boolean. The last two cases are not valid JSON.
     for (options, problem) in [
         (r#"{"event_types": ["order.*"]}"#, "event_types must be"),
         (r#"{"event_types": []}"#, "event_types must be"),
@@ -152,6 +161,7 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
     let site = Site::new(server);
     site.run(&format!("--config {}", site.queue_file(&[("mail", "events_max = 1")]))).stop();
 
+    // A full queue would pause the stream. No running process declares `mail` now, so its limit is lifted for a week.
     let running = site.run("--consumer billing");
     for event in ["first", "second", "third"] {
         site.deliver(event);
@@ -166,11 +176,14 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
 
 fn consumers_that_an_earlier_release_dropped_stay_away(server: Server) {
     let site = Site::new(server);
+    // This marks the stream as configured by a file. In an earlier release, a file left out all consumers that it did
+    // not name.
     site.lead(&format!("--config {}", site.broker_file(&[]))).stop();
 
     // These rows are as the migration leaves them. One consumer was only in a file, and one had subscribed before the first file.
     site.call("subscribe('configured')").unwrap();
     site.call("subscribe('subscribed')").unwrap();
+    // Revision 0 means that an earlier release stored the row. `is_subscribed` is NULL if the consumer never subscribed.
     site.sql("UPDATE postbox.queue_consumer SET revision = 0, is_subscribed = nullif(consumer = 'subscribed', FALSE)");
 
     for options in [&format!("--config {}", site.queue_file(&[("billing", "")])), ""] {

@@ -49,6 +49,7 @@ impl Site {
     }
 
     fn with_table(source: &str) -> Site {
+        // The WAL source creates its replication slot only on a server that has this limit.
         let extra = vec![("max_slot_wal_keep_size".into(), "1GB".into())];
         let server =
             Postgres::start_with(PgVersion::installed(), &PgOptions { extra, ..PgOptions::default() }).unwrap();
@@ -104,6 +105,7 @@ impl Site {
         self.folder.json(&["status", "--json"])[0].clone()
     }
 
+    /// Waits for this many recorded changes of destination. The first leader's destination counts as one.
     fn wait_for_changes(&self, count: usize) {
         until("the leader is recorded", || self.status()["destination_changes"].get(count - 1).is_some());
     }
@@ -128,6 +130,7 @@ impl Site {
     /// Runs the replay command that `text` suggests.
     fn run_replay_in(&self, text: &str) {
         let command = text.split('`').find(|part| part.starts_with("postbox events replay")).expect(text);
+        // This asserts the exit code 0, which is success.
         self.folder.shell(&format!("{command} --yes")).failed_with(0, &[]);
     }
 }
@@ -160,10 +163,12 @@ fn the_hint_separates_the_services(site: &Site) {
 
     let hint = site.hint();
     assert!(hint.contains("rename [stream.main] in the service of mail"), "{hint}");
+    // A stream with a new name has its own progress, and starts at the oldest event.
     let mail = site.start("mail", "own");
     mail.stdout.wait_for("order.first");
 
     if site.dynamodb_table.is_some() {
+        // On DynamoDB the hint offers no replay, so `shop` gets the missed event through a new stream too.
         assert!(hint.contains("shop has missed events too, so rename its stream"), "{hint}");
         shop.stop();
         site.start("shop", "renamed").stdout.wait_for("order.second");
@@ -218,6 +223,7 @@ mod the_hint_separates_the_services {
     }
 }
 
+/// An outbox on MySQL has only one stream, so the services cannot each get their own.
 #[test]
 fn the_hint_joins_the_services_on_mysql() {
     let site = Site::mysql();
@@ -235,7 +241,8 @@ fn the_hint_joins_the_services_on_mysql() {
     both.stdout.wait_for("order.first");
 }
 
-/// Moves one time in each stored report far into the past.
+/// Moves one time in each stored report far into the past. An old `since` makes a conflict exceed the 15 minutes (900 s)
+/// that a deploy may take. An old `expires` makes a destination count as unused until a relay reports it again.
 fn backdate(database: &str, field: &str) {
     let edited = format!(r#"regexp_replace(destinations, '"{field}":\d+', '"{field}":1', 'g')"#);
     execute(database, &format!("UPDATE postbox.lease SET destinations = {edited}"));
@@ -272,6 +279,7 @@ fn a_lasting_conflict_fails_the_check_but_not_readiness() {
     assert!(metrics(&address(&shop))[METRIC] < 1.0);
 }
 
+/// If only the host names differ, they may lead to one server. So even a lasting conflict passes `postbox check`.
 #[test]
 fn two_names_of_one_server_only_warn() {
     let (folder, database) = fresh();
@@ -322,6 +330,7 @@ fn trace_names_the_destination_and_the_replay(site: &Site) {
     site.once("shop");
     let second = site.publish("order.second");
     site.once("mail");
+    // So far this looks like an edited configuration. It becomes a conflict when `shop` reports again after `mail`.
     assert!(site.status()["destination_conflict"].is_null());
 
     // A run without work may end before it has the lease.
@@ -399,6 +408,7 @@ fn a_webhooks_url_counts_and_its_secrets_are_not_stored() {
 
     let (folder, database) = fresh();
     let changes = changes_after(&folder, &[&config("a", "1"), &config("a", "2"), &config("b", "2")]);
+    // The first URL and the new path count. The new token does not change the destination.
     assert_eq!(changes.len(), 2, "{changes:?}");
 
     let stored = execute(&database, "SELECT destinations FROM postbox.lease")[0][0].clone().unwrap();

@@ -20,9 +20,11 @@ on_both!(
 /// A site whose consumer has received `first`, while `second` waits in a broker and `third` in the outbox.
 fn after_a_broker(server: Server) -> Site {
     let site = Site::new(server);
+    // `run` starts `postbox run` with the given options, and `lead` also waits until its relay has the lease.
     let direct = site.lead("--consumer billing");
     site.deliver("first");
 
+    // As in a rolling deploy, the relay without a sink gives up the stream to the one that has a sink.
     let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
     direct.stderr.wait_for("has run with a sink");
     site.deliver("second");
@@ -38,6 +40,7 @@ fn after_a_broker(server: Server) -> Site {
 fn a_file_takes_the_stream_back_in_order(server: Server) {
     let site = after_a_broker(server);
 
+    // This file sets `sink = 'queue'`. Each pair is a consumer's name and further keys of its table.
     let running = site.run(&format!("--config {}", site.queue_file(&[("billing", "")])));
     site.deliver("fourth");
     running.stop();
@@ -47,11 +50,12 @@ fn a_file_takes_the_stream_back_in_order(server: Server) {
 
 fn a_command_takes_the_stream_back(server: Server) {
     let site = after_a_broker(server);
+    // Code 3 means that the check has found a problem.
     assert_eq!(site.folder.run(&["check"]).code, Some(3));
 
     let refused = site.folder.run(&["run", "--consumer", "billing", "--", "true"]);
     refused.failed_with(2, &["has delivered to a broker"]);
-    // Runs the command that the error suggests.
+    // Runs the command that the error suggests. The last argument would replace a placeholder for a name.
     site.follow(&refused.stderr, "has delivered to a broker", "");
 
     let running = site.run("--consumer billing");
@@ -61,6 +65,7 @@ fn a_command_takes_the_stream_back(server: Server) {
     assert_eq!(site.apply("billing"), "first second third fourth");
 }
 
+/// `shop.paid` is a topic only under the file's route. The consumer must still get those events once no relay has the file.
 fn a_dropped_files_topics_keep_their_meaning(server: Server) {
     let site = Site::new(server);
     let stream = "sink = 'queue'\nroutes = [{ topic = 'shop.{event_type}' }]";
@@ -75,11 +80,13 @@ fn a_dropped_files_topics_keep_their_meaning(server: Server) {
     let running = site.run("");
     site.deliver("placed paid");
     running.stop();
+    // The first event was taken back, and the second was delivered directly.
     assert_eq!(site.apply("mail"), "paid paid");
 }
 
 fn a_topic_that_is_left_behind_is_named(server: Server) {
     let site = Site::new(server);
+    // The default topic is the aggregate type. The consumers of `broker_file` read only the topic `site.database`.
     let reports = format!("{}_report", site.database);
     let direct = site.run("--consumer billing");
     site.postbox(&format!("publish {reports} 1 due {{}}"));
@@ -96,6 +103,7 @@ fn a_topic_that_is_left_behind_is_named(server: Server) {
     let text = std::fs::read_to_string(site.folder.file(&file)).unwrap();
     std::fs::write(site.folder.file(&file), text.replace("topics = [", &format!("topics = ['{reports}', "))).unwrap();
     let broker = site.run(&format!("--config {file}"));
+    // `due` was delivered directly, and `missed` has waited in Redis.
     site.wait_for_queued("billing", 2);
     assert!(!broker.stderr.text().contains(&problem));
     broker.stop();

@@ -35,7 +35,8 @@ impl Site {
         let database = url.rsplit('/').next().unwrap().to_owned();
         let schema = if server == Server::Postgres { "postbox" } else { &database }.to_owned();
 
-        // The lease is short, because relays are killed and evicted.
+        // The lease is short, because relays are killed and evicted. Commands start with an empty environment, so the
+        // shell script that `run` starts needs a `PATH`.
         let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__SOURCE__SCHEMA", &schema);
         let folder = folder.env(lease::VARIABLE, lease::SHORT).env("PATH", "/usr/bin:/bin");
         folder.ok(&["migrate", "outbox", "queue"]);
@@ -43,6 +44,7 @@ impl Site {
         Site { folder, server, database, schema, url }
     }
 
+    /// Runs SQL and returns its rows. On MySQL, `postbox.` stands for the site's database.
     pub(crate) fn sql(&self, sql: &str) -> Vec<Vec<String>> {
         self.server.run(&self.database, sql).unwrap()
     }
@@ -84,6 +86,7 @@ impl Site {
 
     /// Starts `postbox run` with these options, and waits until its application runs.
     pub(crate) fn run(&self, options: &str) -> Running {
+        // The application is a shell script that only waits. The trap makes it exit with 0, which `Running::stop` asserts.
         crate::run::start(&self.folder, &Vec::from_iter(options.split_whitespace()), "trap 'exit 0' TERM")
     }
 
@@ -117,6 +120,7 @@ impl Site {
             let rows = self.call(&format!("take('{consumer}', 1000)")).unwrap();
             let Some(first) = rows.first() else { return applied.join(" ") };
 
+            // All rows of one `take` share their lease, so one call completes them.
             self.sql(&format!("SELECT postbox.complete('{}')", first[0]));
             applied.extend(rows.iter().map(|row| row[2].clone()));
         }

@@ -18,6 +18,7 @@ pub(super) enum Setup {
     Broker,
 }
 
+/// One version of the service, as it is deployed.
 #[derive(Clone, Debug)]
 pub(super) struct Release {
     pub(super) setup: Setup,
@@ -80,6 +81,7 @@ struct WorkerThread {
 
 impl Worker {
     pub(super) fn start(site: &Site, consumer: &str, types: Vec<&'static str>) -> Worker {
+        // Other replicas may have declared the consumer already, so only a later time shows this worker's declaration.
         let last_declared = format!(
             "SELECT coalesce(max(declared_us), 0)
              FROM postbox.queue_declaration
@@ -94,10 +96,12 @@ impl Worker {
         let name = consumer.to_owned();
         let server = site.server;
 
+        // The same code is needed for two database types of sqlx.
         macro_rules! work {
             ($database:ty) => {{
                 let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
                     if !types.contains(&&*event.event_type) {
+                        // During a deploy, the queue may have types that only another release handles.
                         return Err(HandlerError::unhandled(event));
                     }
                     let sql =
@@ -128,6 +132,7 @@ impl Drop for Worker {
     fn drop(&mut self) {
         let WorkerThread { stop, thread } = self.0.take().unwrap();
         drop(stop);
+        // A second panic during a failing test would abort the process.
         assert!(thread.join().is_ok() || std::thread::panicking());
     }
 }

@@ -68,6 +68,7 @@ fn run(seed: u64) {
     }
 
     std::thread::scope(|scope| {
+        // Dropping the sender stops the publisher, even if a step panics.
         let (_publishing, stopped) = channel::<()>();
         scope.spawn(move || {
             while stopped.recv_timeout(PUBLISH_INTERVAL) == Err(RecvTimeoutError::Timeout) {
@@ -84,6 +85,7 @@ fn run(seed: u64) {
 
 /// Publishes one event of each type. An event's number decides its type and its aggregate.
 fn publish(site: &Site, first: usize) {
+    // The aggregate type is the database's name, which makes the topic unique on the shared broker.
     let row = |(name, number): (&&str, usize)| {
         format!("('{}', '{}', '{name}', '{number}')", site.database, number % AGGREGATES)
     };
@@ -124,6 +126,7 @@ impl Run<'_> {
             _ => {}
         }
 
+        // `replace` appends the new replica, so index 0 is now the remaining old replica, and index 1 the new one.
         if is_rolled_back {
             self.replace(service, 1, &old);
         } else {
@@ -165,6 +168,8 @@ impl Run<'_> {
     fn replace(&mut self, service: usize, index: usize, release: &Release) {
         self.start(service, release);
         let number = self.next_number.load(SeqCst);
+        // Each round takes its numbers before it inserts. Once three more rounds have begun, two have committed in the
+        // overlap.
         until("events are published", || self.next_number.load(SeqCst) > number + 2 * TYPES.len());
 
         self.services[service].remove(index).stop();
@@ -207,7 +212,8 @@ impl Run<'_> {
     fn verify(mut self) {
         let mut hints = 0;
         let is_complete = eventually(|| {
-            // An event of a type that was rolled back holds up its aggregate until the grace period ends.
+            // An event of a type that was rolled back holds up its aggregate until the old declaration's grace period ends.
+            // Resetting these times ends that period at once.
             self.site.sql("UPDATE postbox.queue_declaration SET live_until_us = 0, replaced_us = 0");
             if self.effects().len() == self.expected().len() {
                 return true;
@@ -253,6 +259,8 @@ impl Run<'_> {
         }
     }
 
+    /// Whether the consumer must have applied the event. An event from before its type's latest unbroken declaration is
+    /// optional.
     fn is_required(&self, (consumer, number): &(String, usize)) -> bool {
         let key = (consumer.clone(), TYPES[number % TYPES.len()]);
         self.declared_since.get(&key).is_some_and(|first| number >= first)

@@ -40,6 +40,8 @@ impl Shop {
         Shop { relay: folder.leading_relay(), folder, database }
     }
 
+    /// Starts the worker. Unless `version` is `fixed`, its handler `bill` raises `LookupError: order ID has no MARKUP`.
+    /// `MARKUP` is an HTML tag, which the dashboard must show as text.
     fn deploy(&self, version: &str) -> Running {
         let mut python = Command::new(format!("{ROOT}/clients/python/.venv/bin/python"));
         python.arg(self.folder.file("billing.py")).arg(version).env("MARKUP", browser::MARKUP);
@@ -86,10 +88,12 @@ fn the_overview_leads_to_the_failing_line_and_one_retry_full_tier() {
     let shop = Shop::start();
 
     let log = shop.kill_events(500);
+    // A thousand failed attempts must neither flood the log nor reveal a payload.
     assert!(log.lines().count() < 200, "{log}");
     assert!(log.contains("dead") && !log.contains("confidential"), "{log}");
 
-    // The relay is up to date, whereas the consumer is behind.
+    // No worker runs, so this event stays in the queue. The relay is up to date, so the browser test can check that the
+    // dashboard's lag shows the consumer's 14 minutes.
     shop.place_orders(501, 501);
     until("the last event is queued", || shop.count("postbox.queue") == 501);
     execute(&shop.database, "UPDATE postbox.queue SET received_at = now() - interval '14 minutes'");
@@ -136,6 +140,7 @@ fn a_groups_pattern_is_recorded_as_the_option_that_selects_it() {
     assert!(log.contains(&format!("--error-pattern {pattern:?}")), "{log}");
 }
 
+/// A bare retry has neither `--consumer` nor `--stream`. It works here because only the consumer has dead events.
 #[test]
 fn a_bare_retry_finds_the_consumer() {
     let shop = Shop::start();
@@ -152,6 +157,7 @@ fn a_bare_retry_does_not_choose_between_a_stream_and_a_consumer() {
     shop.kill_events(1);
     shop.relay.stop();
 
+    // An oversized event gives the stream a dead event too, so the command refuses the ambiguous retry as a usage error.
     let folder = shop.folder.env("POSTBOX__STREAM__MAIN__EVENT_BYTES_MAX", "1KiB");
     folder.ok(&["publish", "order", "large", "order.placed", &format!("\"{}\"", "x".repeat(2_000))]);
     folder.run(&["relay", "--once"]).failed_with(3, &["dead"]);

@@ -32,13 +32,14 @@ fn an_ignoring_route_releases_an_unbound_rabbitmq_event() {
     };
     configure("");
 
-    // The unbound event blocks the next event of its aggregate.
+    // No queue is bound to `order.viewed`. All three events have the same aggregate, so that one blocks the third.
     let before = outbox.publish("order.changed");
     let unbound = outbox.publish("order.viewed");
     let after = outbox.publish("order.changed");
     let state = |id: &str| outbox.folder.json(&["trace", id, "--json"])[0]["state"].clone();
 
     let relay = outbox.folder.leading_relay();
+    // The hint suggests a route that ignores such events.
     relay.stderr.wait_for("ignore = true");
     until("the next event waits", || state(&after) == "waiting");
     relay.stop();
@@ -59,6 +60,7 @@ fn an_ignoring_route_releases_an_unbound_rabbitmq_event() {
 
 /// Starts a broker that answers on its own port, but advertises the port of a proxy that has stopped.
 fn kafka_with_wrong_advertised_address() -> Kafka {
+    // The proxy serves only to get a port from the testkit's reservations, on which nothing listens afterwards.
     let upstream = TcpListener::bind("127.0.0.1:0").unwrap();
     let proxy = TcpProxy::start(upstream.local_addr().unwrap().port()).unwrap();
     let advertised = format!("PLAINTEXT://127.0.0.1:{}", proxy.port());
@@ -95,6 +97,7 @@ fn correcting_advertised_listeners_ends_a_kafka_outage_full_tier() {
     ));
     consumer.folder.ok(&["migrate"]);
 
+    // These assert that `postbox check` fails and prints the hint.
     producer.check_reports(&[HINT]);
     consumer.check_reports(&[HINT]);
 

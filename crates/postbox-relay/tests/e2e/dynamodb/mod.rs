@@ -23,7 +23,8 @@ struct Shop {
 }
 
 impl Shop {
-    /// The source must ignore `DATABASE_URL`, which names a server that does not exist.
+    /// `stream` has further TOML keys for the stream. The source must ignore `DATABASE_URL`, which names a server that does
+    /// not exist.
     fn new(stream: &str) -> Shop {
         let port = postbox_testkit::services::free_port().unwrap();
         let folder = Folder::new()
@@ -104,11 +105,13 @@ fn the_example_is_delivered_in_order() {
     assert_eq!([printed_position(&relay, "order.placed"), printed_position(&relay, "order.paid")], [0, 1]);
     assert!(relay.stderr.text().contains(&format!("from dynamodb:{}", shop.table)));
 
+    // With one item per aggregate, the example's second event has overwritten its first, so the table has one item.
     assert!(shop.folder.ok(&["check"]).stdout.contains("all 1 sampled items are keyed by their aggregate"));
     shop.put(&Outbox::item_per_event(&shop.table), &Event::new("order", "1", "order.placed"));
     assert!(shop.folder.ok(&["check"]).stdout.contains("1 of 2 sampled items are keyed by their event"));
 
     relay.stop();
+    // The relay has used neither the default SQLite file nor `DATABASE_URL`.
     assert!(!shop.folder.file("postbox.db").exists());
     assert!(!shop.folder.ok(&["config", "print"]).stdout.contains("mysql"));
 }
@@ -134,6 +137,7 @@ fn a_standby_takes_over_and_status_follows() {
     assert_eq!(status["pending_is_estimate"], true);
     assert!(status["owner"].is_null() && status["oldest_pending_s"].is_number(), "{status}");
 
+    // `retire` refuses a stream that is still configured.
     shop.configure("renamed", "");
     shop.folder.ok(&["retire", "main", "--yes"]);
     assert!(shop.status().is_null());
@@ -148,6 +152,7 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
 
     let [dead, behind] = ["invoice.sent", "order.paid"].map(|kind| shop.publish("1", kind));
     let [unwanted, freed] = ["invoice.void", "order.paid"].map(|kind| shop.publish("2", kind));
+    // The printed line is the dead letter, not the event itself.
     assert!(relay.stdout.wait_for(&dead).contains("dead-reason"));
     shop.wait_for("waiting", 2);
     until("the metric counts both", || {
@@ -168,6 +173,7 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
     folder.run(&["events", "list", "--state", "published"]).failed_with(1, &["only held events"]);
     folder.run(&["events", "replay", &freed, "--yes"]).failed_with(1, &["replay is not supported"]);
 
+    // Without `ONLY_ORDERS`, the dead event has a route.
     shop.configure("main", "dead = \"block\"\n");
     folder.ok(&["events", "retry", "--yes"]);
     let relay = folder.leading_relay();
@@ -182,6 +188,7 @@ fn an_oversized_event_halts_the_stream_and_keeps_its_payload() {
 
     let event = Event::new("order", "1", "order.placed").json(&"x".repeat(5_000)).unwrap();
     let large = shop.put(&Outbox::item_per_event(&shop.table), &event);
+    // Waits until `/readyz` gives this reason, with these words.
     not_ready(&relay, "halted", &["postbox events"]);
     until("the lease is free", || shop.status()["owner"].is_null());
 
@@ -224,6 +231,7 @@ fn an_operator_finds_and_repairs_an_event() {
     });
 }
 
+/// Replication can merge two writes of one item, which loses an event unless each event has an item of its own.
 /// DynamoDB Local has no global tables, so a proxy adds a replica to its description of each table.
 #[test]
 fn check_warns_about_a_global_table() {

@@ -53,6 +53,7 @@ impl Client<'_> {
     fn place_by_http(&self, order: usize) -> Option<String> {
         let request = self.api.request_body(&(order % CUSTOMERS).to_string(), amount(order));
         let Response { status, body } = self.post(&order.to_string(), &request)?;
+        // 409 means that another copy is still running, and 503 that the database has failed. Both call for a retry.
         assert!(["201", "409", "503"].contains(&&*status), "{status}: {body}");
 
         // The service may have been killed between the headers and the body.
@@ -73,7 +74,7 @@ impl Client<'_> {
         output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
     }
 
-    /// The projects of `postbox init` need the user, and the examples ignore it.
+    /// The projects that `postbox init` generates need the header `X-User`, and the examples ignore it.
     pub(super) fn post(&self, key: &str, body: &str) -> Option<Response> {
         post_with(self.port, self.api.path, &format!("X-User: tester\r\nIdempotency-Key: {key}"), body)
     }

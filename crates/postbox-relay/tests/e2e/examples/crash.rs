@@ -17,6 +17,7 @@ const ORDERS_BETWEEN_FAULTS: usize = 18;
 
 /// A row in `trap` blocks a transaction that writes to the inbox or the receipts, at that statement or in its COMMIT. Such
 /// a COMMIT succeeds even after its client was killed. The advisory lock limits each trap to one session, and identifies it.
+/// Its key is an arbitrary class, 4711, and the length of the trap's name, which differs among the four traps.
 const TRAPS: &str = "CREATE TABLE trap (name text);
 CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
   WHILE EXISTS (SELECT FROM public.trap WHERE name = TG_ARGV[0]) AND pg_try_advisory_xact_lock(4711, length(TG_ARGV[0])) LOOP
@@ -160,6 +161,7 @@ impl CrashTest<'_> {
         let is_rejected = |key: &str, body: &str| matches!(status(key, body).as_str(), "400" | "422");
         let order_of = |name: &str| self.api.request_body(name, 7);
 
+        // The first order has used the idempotency key `0`.
         assert_eq!(status("0", &order_of("x")), "422", "the key was used for another request");
         assert!(is_rejected("", &order_of("x")), "the key is missing");
         assert!(is_rejected("new", "{}"), "the fields are missing");
@@ -171,6 +173,7 @@ impl CrashTest<'_> {
 
     fn has_one_effect_per_order(&self) {
         let orders = self.responses.len();
+        // The query returns the number of created rows, their total amount, and the number of audit records.
         let expected = [orders, self.total_amount(), orders].map(|number| Some(number.to_string()));
         assert_eq!(execute(self.database, self.api.created_query), [expected]);
 
@@ -224,11 +227,12 @@ impl CrashTest<'_> {
         }
 
         until("the service logs the error", || self.service.log()[log_start..].contains("value too long"));
+        // A webhook's failure also shows in the relay's status, as the HTTP status of the response.
         until("the service or the relay reports the event", || {
             self.service.log().contains(&id) || self.has_rows("SELECT 1 FROM postbox.lag WHERE last_error LIKE '%503%'")
         });
 
-        // Skip the event, as the runbook describes.
+        // Skip the event, as the runbook describes: with its id in the inbox, the next delivery counts as a duplicate.
         execute(self.database, &format!("SELECT postbox.accept(min(consumer), '{id}') FROM postbox.inbox"));
     }
 
@@ -247,12 +251,14 @@ impl CrashTest<'_> {
         let log_start = self.service.log().len();
         self.place_next();
 
+        // A CloudEvent has no header `event_type`. A worker must apply it anyway, because the receiver decodes the envelope.
         let has_failed = || !self.has_worker && self.service.log()[log_start..].contains("event_type");
         until("the event is applied or fails", || has_failed() || self.is_applied());
     }
 
     fn accepts_the_readmes_request(&self, folder: &Folder) {
         let curl = readme().lines().find(|line| line.starts_with("curl ")).unwrap();
+        // An earlier order has already used the README's idempotency key.
         let curl = curl.replace("Key: 1'", "Key: new'").replace(":8080", &format!(":{}", self.client.port));
 
         let exited = folder.shell(&format!("{curl} -sS --fail-with-body"));
@@ -264,6 +270,7 @@ impl CrashTest<'_> {
         self.responses.push(response);
     }
 
+    /// Sends several copies of the next order at once, which must all get the same response.
     fn place_next_concurrently(&mut self) {
         let response = self.client.place_concurrently(self.responses.len());
         self.responses.push(response);

@@ -19,8 +19,10 @@ struct Recipe {
 
 impl Recipe {
     /// The commands' output must contain `test_summary`, which shows that the framework's tests ran.
+    /// `library` names the client library whose packages the recipe installs, if it needs one.
     fn set_up(name: &str, library: Option<&str>, test_summary: &str) -> Recipe {
         let terminal = Terminal::new(library.map(packages));
+        // Git's list leaves out ignored files, such as the dependencies and build output of an earlier run.
         terminal.run(&format!(
             "folder=$PWD; cd '{ROOT}/examples/frameworks/{name}'
              git ls-files -co --exclude-standard | xargs cp --parents -t \"$folder\""
@@ -39,8 +41,10 @@ impl Recipe {
     }
 
     /// Starts the worker, and waits until it has written an invoice into `table`.
+    /// `order_id` is JSON, because the recipes use either an integer or a UUID.
     fn check_worker(&self, table: &str, order_id: serde_json::Value) {
         // `check` verifies the checksums and objects that the framework's migration tool installed.
+        // `Terminal` replaces the pages' URL with that of the test's own database.
         self.terminal.run("DATABASE_URL=postgres://shop@localhost/shop postbox check");
 
         let payload = serde_json::json!({ "id": order_id, "customer": "ann", "total": 10 });
@@ -88,6 +92,8 @@ fn full_tier_django_recipe() {
     let terminal = &recipe.terminal;
     let database = &terminal.database;
     let environment = recipe.environment();
+    // Roles belong to the whole shared server, so their names include the database's. The test logs in as the role
+    // `{database}`, which must be a member of the writer role to switch to it.
     let grants =
         terminal.run(&format!("{environment}\npostbox migrate --print --roles writer_{database},relay_{database}"));
     terminal.sql(&format!("{grants} GRANT writer_{database} TO {database}"));
@@ -95,6 +101,7 @@ fn full_tier_django_recipe() {
 
     let place = "from shop.orders import place_order; place_order('bob', 10)";
     terminal.run(&format!("{environment}\nPGOPTIONS=-crole=writer_{database} python manage.py shell -c \"{place}\""));
+    // `check_worker` has published Ann's event.
     assert_eq!(terminal.sql("SELECT payload ->> 'customer' FROM postbox.outbox ORDER BY id"), [["ann"], ["bob"]]);
 }
 

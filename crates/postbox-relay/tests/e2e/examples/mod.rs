@@ -98,6 +98,7 @@ fn agent_full_tier() {
         name_field: "goal",
         amount_field: "budget",
         limits_name_length: false,
+        // The second `count(*)` stands in for the audit records.
         created_query: "SELECT count(*), sum(budget), count(*) FROM runs",
         // An event names its run and its step, and never contains the goal.
         applied_query: "SELECT sum(cost)
@@ -166,6 +167,7 @@ fn configure_webhook(port: u16) -> (Folder, String) {
 
 fn configure_kafka(topic: &str) -> (Folder, String) {
     Kafka::shared().create_topic(topic, 1, &[]).unwrap();
+    // The empty strings add no keys to the stream or to its Kafka options.
     to_topic(&Kafka::shared().bootstrap(), topic, "", "")
 }
 

@@ -54,14 +54,17 @@ impl Service {
     }
 
     pub(super) fn start(&mut self) {
+        // The test binary is in `target/PROFILE/deps`, and cargo puts examples in `target/PROFILE/examples`.
         let binaries = std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("examples");
         let command = self.start_command.replace(CARGO_RUN, &format!("{}/", binaries.display()));
 
         let mut shell = self.shell(&command);
         let log = || self.log.as_file().try_clone().unwrap();
+        // The shell gets a process group of its own, so that `kill` also reaches the programs that it starts.
         shell.stdout(log()).stderr(log()).process_group(0);
         self.process = Some(shell.spawn().unwrap());
 
+        // The psql example has no HTTP server.
         until("the service listens", || self.folder == "psql" || self.listens());
     }
 

@@ -4,6 +4,8 @@
 //!
 //! A worker's code does not depend on the broker, so each broker is tested with one language. A language's projects are
 //! generated one after another into the same directory, so they share installed packages.
+//!
+//! `postbox init` generates each project. `listing(heading, "sh")` returns the commands below that heading of its README.
 
 use super::lifecycle::Deployment;
 use super::{AWKWARD, Project};
@@ -22,7 +24,7 @@ use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::{ClientConfig, TopicPartitionList};
 
-/// No consumer can list this event type, and it would end a block comment.
+/// A consumer cannot list this event type, because its `*` looks like a pattern. Its `*/` would also end a block comment.
 const PATTERN: &str = "ticket.*/";
 
 /// The README's shell variable that says where the library is, and its value.
@@ -66,6 +68,7 @@ fn test_language(language: &str, sinks: &[&str]) {
 
     for sink in sinks {
         // The event that the service publishes, and the table and path that follow from it.
+        // The names test the generator with accents, a plural that SQL reserves, and characters that need escaping.
         let (event, table) = match *sink {
             "webhook" => ("transação.concluída".into(), "transacaos".into()),
             "rabbitmq" => ("reference.AddedV2".into(), "references".into()),
@@ -82,6 +85,7 @@ fn test_language(language: &str, sinks: &[&str]) {
         assert_eq!(published, [[Some(event)]]);
     }
 
+    // Above, only the Redis project gets `PATTERN`, but the code for it must be valid in every language.
     regenerate(&project, &["--language", language, "--broker", "queue", "--domain", "pattern"], PATTERN);
     lint(&project, language, &library);
 
@@ -110,6 +114,7 @@ fn regenerate(project: &Project, options: &[&str], first_event: &str) {
 
 /// Speeds up the toolchains. All Rust projects share one target directory.
 fn tool_environment() -> Environment {
+    // The test binary is in `target/PROFILE/deps`, so this is `target/starter`.
     let target = std::env::current_exe().unwrap().ancestors().nth(3).unwrap().join("starter");
     vec![
         ("CARGO_TARGET_DIR", target.display().to_string()),
@@ -168,6 +173,7 @@ fn prepare_rabbitmq(name: &str) -> Environment {
 fn prepare_nats(name: &str) -> Environment {
     let port = Nats::shared().unwrap().port;
     tokio::runtime::Runtime::new().unwrap().block_on(async {
+        // This fixture only supplies a connected client.
         let stream = nats::Stream::shared(Default::default()).await.unwrap();
         let config = StreamConfig { name: name.into(), subjects: vec![format!("{name}.>")], ..Default::default() };
         async_nats::jetstream::new(stream.client).create_stream(config).await.unwrap();
@@ -190,6 +196,7 @@ fn prepare_redis(project: &Project) -> Environment {
     }
 
     let url = redis::url(server.port);
+    // The first command is `XGROUP CREATE KEY ...`.
     let topic = commands.split(' ').nth(2).unwrap();
     vec![
         ("POSTBOX__RECEIVE__BILLING__REDIS__URL", url.clone()),
@@ -203,6 +210,8 @@ fn prepare_sqs(project: &Project, name: &str) -> Environment {
     assert!(project.listing("Prepare", "sh").contains(&queue));
 
     let port = tokio::runtime::Runtime::new().unwrap().block_on(async {
+        // This fixture only supplies the server and a client. The short visibility timeout soon redelivers the messages
+        // that a killed receiver had fetched.
         let server = AwsTarget::queue(true).await.unwrap();
         let request = server.sqs.create_queue().queue_name(&queue).attributes("FifoQueue".into(), "true");
         request.attributes("VisibilityTimeout".into(), "2").send().await.unwrap();

@@ -53,6 +53,7 @@ impl Deployment<'_> {
     }
 
     fn applies_the_readmes_request(&self) {
+        // The section's third shell block is a `curl` command that posts a total of 10 for the customer `ann`.
         let curl = self.project.listings("Run the", "sh")[2].replace(":8080", &format!(":{}", self.port));
         self.project.shell(&format!("{} -sS --fail-with-body", curl.trim_end()));
 
@@ -63,6 +64,7 @@ impl Deployment<'_> {
         let first = self.create("X-User: bob", "shared", "twin");
         let other_user = self.create("X-User: eve", "shared", "twin");
         let repeated = self.create("X-User: bob", "shared", "twin");
+        // Reusing a key with another body is an error only for the same user.
         let other_body = self.create("X-User: joe", "shared", "single");
 
         for response in [&first, &other_user, &repeated, &other_body] {
@@ -71,6 +73,7 @@ impl Deployment<'_> {
         assert_ne!(other_user.body, first.body);
         assert_eq!(repeated.body, first.body);
 
+        // The `Accept` line is a filler for a request without `X-User`.
         for no_user in ["Accept: */*", "X-User: "] {
             assert_eq!(self.create(no_user, "shared", "twin").status, "401", "{no_user}");
         }
@@ -108,6 +111,7 @@ impl Deployment<'_> {
         assert_eq!(response.status, "201", "{}", response.body);
         assert_eq!(running.wait(), if self.is_java() { jvm_code } else { 0 });
         assert_eq!(self.rows("slow"), rows_before + 2);
+        // The second request's event commits during the shutdown, so it may be applied only after the next start.
         assert!(self.spent("slow") > rows_before, "the running handler did not commit");
     }
 
@@ -115,6 +119,7 @@ impl Deployment<'_> {
         self.create("X-User: bob", "last", "last");
         until("the worker runs", || self.spent("last") == 1);
 
+        // The worker cannot continue without postbox's schema, and the service must not keep running without its worker.
         execute(self.database, "ALTER SCHEMA postbox RENAME TO missing");
         assert_eq!(running.wait(), 1);
         assert!(!self.listens());
@@ -124,6 +129,7 @@ impl Deployment<'_> {
 
     fn start(&self) -> Running {
         let commands = self.project.start_commands();
+        // With `exec`, the test's signals reach postbox instead of the shell.
         let line = format!("exec '{}' run --migrate -- {}", env!("CARGO_BIN_EXE_postbox"), commands.service);
 
         let mut shell = toolchains::shell(&line);
@@ -161,6 +167,7 @@ impl Deployment<'_> {
         TcpStream::connect((Ipv4Addr::LOCALHOST, self.port)).is_ok()
     }
 
+    /// A project with the webhook sink has no worker, because its handler is an HTTP endpoint.
     fn has_worker(&self) -> bool {
         self.project.read("postbox.toml").contains("[receive.")
     }

@@ -56,6 +56,7 @@ impl Project {
     }
 
     fn start_commands(&self) -> StartCommands {
+        // The first listing is the setup, and the second starts the service.
         let listing = self.listings("Run the", "sh").remove(1);
         let (build, service) = listing.trim_end().split_once("\npostbox run --migrate -- ").unwrap();
         StartCommands { build: build.into(), service: service.into() }
@@ -79,6 +80,8 @@ impl Project {
 #[test]
 fn prompts_for_omitted_options_on_a_terminal() {
     let folder = Folder::new();
+    // The answers are the name, sink, language, event types, volume (twice), order, retention, database and existing outbox.
+    // An empty one takes the default. `script` gives the command a terminal.
     let typed = r"club\nkafka\ngo\n\nmany\n5000\nrelaxed\n\n\ndebezium\n";
     let exited = folder.shell(&format!("printf '{typed}' | script -qec 'postbox init' /dev/null"));
     assert_eq!(exited.code, Some(0), "{exited:?}");
@@ -86,11 +89,14 @@ fn prompts_for_omitted_options_on_a_terminal() {
     // The later answers reach their questions only if the invalid volume is asked for again.
     let read = |name: &str| std::fs::read_to_string(folder.file("club").join(name)).unwrap();
     let config: toml::Table = read("postbox.toml").parse().unwrap();
+    // These follow from `relaxed`, from `debezium`, and from the default event type for Go.
     assert_eq!(config["stream"]["main"]["dead"].as_str(), Some("skip"));
     assert_eq!(config["source"]["type"].as_str(), Some("wal"));
     assert!(read("events.go").contains("payment.taken"));
 }
 
+/// A script that gives these options must not hang at the further question for the database, whose prompt shows
+/// `[postgres]`.
 #[test]
 fn a_complete_command_line_of_the_first_release_does_not_prompt() {
     let command = "postbox init --domain a --events a.b --broker kafka --volume 1 --order strict --retention 1d \
@@ -112,6 +118,7 @@ fn invalid_options_write_nothing() {
         (&["--events", " , "], "no event types"),
         (&["--events", "a.\u{1b}"], "invalid event type"),
         (&["--events", &long], "1 to 255 bytes"),
+        // The event type becomes EventBridge's `detail-type`, which has this limit.
         (&["--events", &long[..129], "--broker", "eventbridge"], "at most 128 characters"),
         (&["--broker", "pigeon"], "rabbitmq"),
     ] {
@@ -141,6 +148,8 @@ fn the_design_follows_the_answers() {
         assert!(project.read("DESIGN.md").contains(policy));
     }
 
+    // Storage is volume times retention times 900 bytes. The inbox keeps ids for 1.25 times the retention plus a week in the
+    // broker, and for at least 30 days.
     for (options, what, figure) in [
         (&["--volume", "5000", "--retention", "60d"][..], "gigabytes", "23328"),
         (&["--volume", "50000"], "database cores", "1.5"),

@@ -1,10 +1,14 @@
-//! `postbox init` accepts any domain and event names. `full_tier` also compiles and runs the code for such names.
+//! `postbox init` accepts any domain and event names. The module `full_tier` also compiles and runs the code for such names.
+//!
+//! `Project::new` generates a project. `listing` returns the first code block in a language below a heading of its README.
 
 use super::{AWKWARD, Project};
 use crate::support::harness::Folder;
 
 #[test]
 fn names_are_kept_and_identifiers_adapt() {
+    // The aggregate type is the name without its version and last dotted part, or else its first word. The table is its
+    // plural, in ASCII.
     for (name, aggregate, table, constant, pascal) in [
         ("customer.created", "customer", "customers", "CUSTOMER_CREATED", "CustomerCreated"),
         ("transaction.authorized", "transaction", "transactions", "TRANSACTION_AUTHORIZED", "TransactionAuthorized"),
@@ -41,6 +45,7 @@ fn names_are_kept_and_identifiers_adapt() {
 /// Publishes with the README's SQL, and routes with the generated configuration.
 #[test]
 fn names_reach_the_sink_unchanged() {
+    // The generated route keeps an aggregate type such as `Order` as the topic, and simplifies one with special characters.
     for (name, aggregate, destination) in [
         ("OrderPlaced", "Order", "Order"),
         ("transação.concluída", "transação", "transacao"),
@@ -57,6 +62,7 @@ fn names_reach_the_sink_unchanged() {
 
         let home = project.home.env("DATABASE_URL", "sqlite:project/shop.db");
         let relay = home.relay(&[]);
+        // The README's example publishes the first event type, with `total` in its payload.
         let event: serde_json::Value = serde_json::from_str(&relay.stdout.wait_for("total")).unwrap();
         assert_eq!([&event["type"], &event["aggregate_type"], &event["destination"]], [name, aggregate, destination]);
         relay.stop();

@@ -35,6 +35,7 @@ pub(super) fn check_operations_files(project: &Project) {
     }
 
     for command in listings(&runbook, "sh").into_iter().flat_map(str::lines) {
+        // After `--type` comes one of the project's own event types, which the manual cannot have.
         let command = command.split(" --type ").next().unwrap();
         assert!(postbox_testkit::page(RUNBOOK).contains(command), "docs/guide/runbook.md lacks `{command}`");
     }
@@ -49,6 +50,7 @@ fn alerts_are_the_published_rules_that_apply() {
         text.trim_end().split("\n\n").map(String::from).collect::<Vec<_>>()
     };
 
+    // Together, these projects must cover all published rules: only the first has Kafka's, and only the second a slot's.
     let own = rules(&["--order", "relaxed"]);
     let wal = rules(&["--order", "relaxed", "--existing", "debezium", "--broker", "sqs"]);
     let mut generated = [&own[..], &wal[..]].concat();
@@ -63,6 +65,7 @@ fn alerts_are_the_published_rules_that_apply() {
     assert_eq!(generated, published, "update templates/alerts.yml.j2 together with deploy/alerts/postbox.yml");
     assert!(!own.concat().contains("PostboxSlot") && !wal.concat().contains("kafka_consumergroup"));
 
+    // In strict order, a dead event blocks its aggregate, so its alert is more urgent than the published one.
     let strict = rules(&["--order", "strict"]);
     assert!(strict.iter().any(|rule| rule.contains("PostboxEventDead") && rule.contains("severity: critical")));
 }

@@ -3,7 +3,8 @@
 //!
 //! `write(database, keys, from, to)` commits the events numbered `from..=to`, spread over `keys` aggregates.
 //! `until_in_order(n)` waits for `n` distinct events, asserts each key's order, and returns the number of duplicates. An
-//! event is settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be published yet.
+//! event is settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be
+//! published yet.
 
 use crate::kafka::{Reader, main_status, to_topic, topic_name, write};
 use crate::support::harness::{Folder, Running, until};
@@ -43,6 +44,7 @@ impl<'a> Fixture<'a> {
     fn with_settings(broker: &'a Kafka, keys: &[(&str, &str)]) -> Fixture<'a> {
         let topic = topic_name();
         broker.create_topic(&topic, 3, &[]).unwrap();
+        // The empty strings add no further settings for the stream or for Kafka.
         let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
         let folder = folder.env("RUST_LOG", "info,librdkafka=debug");
         let folder =
@@ -97,10 +99,12 @@ fn memory_stays_flat_during_an_outage_full_tier() {
     for n in 1..5 {
         write(&fixture.database, 100, n * 20_000 + 1, (n + 1) * 20_000);
     }
+    // Two more failed sends give the relay time to read the new events, which it must not load into memory.
     let pauses = fixture.times_logged("pausing the stream");
     fixture.until_logged("pausing the stream", pauses + 2);
     let grown = fixture.relay.resident_bytes().saturating_sub(before);
     assert!(grown < 8 << 20, "{grown} bytes more in memory for 80,000 events more");
+    // Only the fixture's first event has been published.
     let status = main_status(&fixture.folder);
     assert_eq!((&status["pending"], &status["dead"], &status["retry"]), (&99_999.into(), &0.into(), &0.into()));
 
@@ -113,6 +117,7 @@ fn a_broker_slower_than_the_lease_is_waited_for_full_tier() {
     let broker = proxied();
     let fixture = Fixture::with_settings(&broker, &[("LEASE", "3s"), ("SEND_TIMEOUT", "60s"), ("EVENTS_MAX", "25")]);
 
+    // The delay applies in each direction, so a response takes 4 s, while the lease lasts 3 s.
     proxy(&broker).set(Mode::Delay(Duration::from_secs(2)));
     write(&fixture.database, 10, 2, 50);
     fixture.until_settled();
@@ -188,6 +193,7 @@ fn with_a_batch_in_flight<'a>(broker: &'a Kafka, drain_timeout: &str) -> Fixture
 
 /// Returns the payloads of the events that are recorded as published. Asserts that no held event has used an attempt.
 fn recorded(database: &str) -> BTreeSet<u32> {
+    // A held row in the state `done` has been published.
     let tried = "SELECT count(*) FROM postbox.held WHERE state NOT IN ('waiting', 'done') OR attempts > 0";
     assert_eq!(execute(database, tried)[0][0].as_deref(), Some("0"));
 
@@ -202,6 +208,7 @@ fn a_drain_that_times_out_exits_with_0() {
     let broker = proxied();
     let Fixture { folder, database, relay, mut reader, _restore_proxy } = with_a_batch_in_flight(&broker, "1s");
 
+    // `stop` sends SIGTERM, and asserts the exit code 0.
     let stderr = relay.stderr.clone();
     relay.stop();
     proxy(&broker).set(Mode::Pass); // the broker now gets the requests that the relay has abandoned
@@ -229,6 +236,7 @@ fn a_drain_settles_exactly_the_acknowledged_events() {
     assert_eq!(relay.wait(), 0);
     stderr.wait_for("stopped: no events are in flight");
 
+    // The topic has the fixture's first event, and between 1 and 100 of those that were in flight.
     let messages = usize::try_from(reader.message_count()).unwrap();
     assert!((2..=101).contains(&messages), "{messages} messages arrived, with 100 events in flight");
     assert_eq!(reader.until_in_order(messages), 0, "no event is duplicated");
@@ -285,6 +293,7 @@ fn connections_that_end_before_the_acknowledgement() {
     let broker = proxied();
     let fixture = Fixture::start(&broker, "10s", "30s");
 
+    // Each round writes the next 100 events. The proxy forwards a request, drops the response, and then returns to `Pass`.
     for n in 1..=10 {
         proxy(&broker).set(Mode::CutAfter { bytes: 0, of: Side::Server });
         write(&fixture.database, 10, n * 100 - 98, n * 100 + 1);
@@ -349,6 +358,7 @@ fn events_flow_while_four_hundred_topics_are_missing() {
         status["pending"] == 0 && status["retry"] == 400 && status["waiting"] == 400
     });
 
+    // A missing topic uses no attempt. The error's hint has the command that creates the topic.
     let named = "SELECT count(*)
                  FROM postbox.held h
                  JOIN postbox.outbox o ON o.id = h.id
@@ -366,6 +376,8 @@ fn a_failing_key_blocks_no_other() {
     broker.create_topic(&topic, 3, &[]).unwrap();
     let many_retries = "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }";
     let (folder, database) = to_topic(&broker.bootstrap(), &topic, many_retries, "");
+    // `write` gives 20 events to each of the keys `a0` to `a999`. Those of `a0` wait behind this one, whose topic is
+    // missing.
     let id = write_to(&database, "a0", &missing);
     write(&database, 1_000, 1, 20_000);
 

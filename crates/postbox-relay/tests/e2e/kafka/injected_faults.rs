@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 const EVENTS: u32 = 5_000;
+/// The most events in flight. It is small, so that the bound on duplicates stays below `EVENTS`.
 const EVENTS_MAX: usize = 50;
 
 /// Relays the events that `write(from, to)` inserts into the database at `url`. `folder` uses the same database.
@@ -77,6 +78,8 @@ fn assert_delivers_despite_faults(folder: &Folder, url: &str, write: impl Fn(u32
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
     reader.until_in_order(EVENTS as usize);
     until("every fault was injected", || source.left() + sink.left() == 0);
+
+    // Further events show that the relay still delivers after the last fault.
     write(EVENTS + 1, EVENTS + 100);
     let duplicates = reader.until_in_order(EVENTS as usize + 100);
 
@@ -86,6 +89,7 @@ fn assert_delivers_despite_faults(folder: &Folder, url: &str, write: impl Fn(u32
     // `tenures` counts how often the relay has acquired the lease.
     let lease_losses = counted.tenures as usize - 1;
     let bound = outages * EVENTS_MAX + lease_losses * repeated_max(EVENTS_MAX);
+    // There must be a duplicate, because a send with `DoThenFail` reaches Kafka and is then repeated.
     assert!(
         (1..=bound).contains(&duplicates),
         "{duplicates} duplicates after {outages} outages and {lease_losses} lost leases"
@@ -106,6 +110,7 @@ fn wait_for_blocked_call(runtime: &Runtime, until_held: impl Future<Output = ()>
 fn faults_of_single_calls_between_postgresql_and_kafka() {
     let (folder, database) = migrated();
     let url = Postgres::shared(PgVersion::installed()).url(&database);
+    // The events are spread over 20 aggregates, as on SQLite below.
     assert_delivers_despite_faults(&folder, &url, |from, to| write(&database, 20, from, to));
 }
 

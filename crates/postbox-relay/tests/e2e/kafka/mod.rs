@@ -245,8 +245,10 @@ fn an_event_above_the_topic_limit_is_dead() {
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
     let error = trace()["error"].as_str().unwrap().to_owned();
+    // The body includes the two quotes of the JSON string.
     let size = format!("message body has {} bytes", big.len() + 2);
     assert!(error.contains(&topic) && error.contains(&size), "{error}");
+    // By default, a dead event does not block its aggregate, so the later events of a1 arrive too.
     Reader::new(&broker.bootstrap(), &topic).until_in_order(40);
     relay.stop();
 }
@@ -262,6 +264,7 @@ fn a_broker_outage_uses_no_attempts_full_tier() {
     broker.crash().unwrap();
     write(&database, 10, 1, 5_000);
     let relay = folder.leading_relay();
+    // The relay logs that it pauses its sends.
     relay.stderr.wait_for("paus");
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains(&broker.bootstrap()), "{check:?}");
@@ -308,6 +311,7 @@ fn a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
         reader.until(|reader| reader.seen.len() > seen_before);
         relay.kill();
         assert!(round > 1 || main_status(&folder)["pending"] != 0, "the relay finished before it was killed");
+        // Each round adds the next 100 numbers.
         write(&database, 50, 60_000 + round * 100 - 99, 60_000 + round * 100);
     }
 
@@ -349,6 +353,8 @@ fn a_relay_suspended_beyond_its_lease_is_fenced_full_tier() {
     first.stop();
 }
 
+/// Without routes, an event's topic follows from its aggregate type, so only the stored events tell `check` which topics
+/// must exist. This one is never created. `check_reports` asserts that the check fails and names it.
 fn check_covers_the_topics_of_events(outbox: &Outbox) {
     let topic = topic_name();
     let brokers = Kafka::shared().bootstrap();
@@ -360,6 +366,7 @@ fn check_covers_the_topics_of_events(outbox: &Outbox) {
     outbox.check_reports(&[&topic]);
 
     let relay = outbox.folder.leading_relay();
+    // A missing topic uses no attempt, so the event is not dead despite `attempts_max = 1`.
     outbox.wait_for("retry", 1);
     relay.stop();
     outbox.check_reports(&[&topic]);

@@ -8,7 +8,11 @@ use crate::support::harness::{Folder, until};
 use crate::support::postgres::execute;
 use postbox_testkit::services::{OauthKafka, TokenEndpoint};
 
-/// A stream to a new topic through the broker's gateway, with one more table of options.
+/// A stream to a new topic, with further Kafka options in `table`. Returns the relay's folder, the database's name and a
+/// reader of the topic.
+///
+/// The relay connects through the gateway, a proxy that records logins. It replaces an MSK token, which Apache Kafka cannot
+/// validate, with a token that the broker accepts.
 fn stream_with(table: &str) -> (Folder, String, Reader) {
     let broker = OauthKafka::shared();
     let topic = topic_name();
@@ -20,6 +24,7 @@ fn stream_with(table: &str) -> (Folder, String, Reader) {
 
 #[test]
 fn a_wrong_client_secret_pauses_the_stream_and_check_names_it() {
+    // The endpoint expects the secret `another`, and issues tokens for an hour. `admin` is a super user of the broker.
     let endpoint = TokenEndpoint::start("admin", "another", 3_600).unwrap();
     let table = format!("[stream.main.kafka.oidc]\ntoken_url = \"{}\"\nclient_id = \"admin\"", endpoint.url());
     let (folder, database, mut reader) = stream_with(&table);
@@ -35,6 +40,7 @@ fn a_wrong_client_secret_pauses_the_stream_and_check_names_it() {
     endpoint.set_secret("hunter2");
     reader.until_in_order(100);
     until("all events are settled", || main_status(&folder)["pending"] == 0);
+    // A failed login is an outage of the sink, so it must use no event's attempts.
     assert_eq!(execute(&database, "SELECT count(*) FROM postbox.held WHERE attempts > 0")[0][0].as_deref(), Some("0"));
 
     let output = format!("{check:?} {:?} {}", folder.ok(&["config", "print"]), relay.stderr.text());

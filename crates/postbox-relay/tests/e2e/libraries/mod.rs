@@ -45,6 +45,7 @@ macro_rules! adapters {
     };
 }
 
+/// All tests of one library. `consumed by` names the library whose quick start bills the orders that this one places.
 macro_rules! library {
     ($library:ident, consumed by $consumer:ident: $($adapter:ident)*) => {
         mod $library {
@@ -154,12 +155,14 @@ fn conforms(library: &str, arguments: &str) {
     suite.env("POSTBOX", env!("CARGO_BIN_EXE_postbox"));
     suite.env("POSTGRES_URL", format!("postgres://postgres@127.0.0.1:{}", postgres.port()));
     suite.env("POOLER_URL", format!("postgres://postgres@127.0.0.1:{}", pooler.port()));
+    // `--first` is the quick run, with only the first adapter. That one is for PostgreSQL in every library.
     if arguments != "--first" {
         suite.env("MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
     }
     toolchains::run(&mut suite); // pytest also fails if it finds no test
 }
 
+/// Runs each release's own tests against the current library, to find incompatible changes.
 fn released_tests_pass(library: &str) {
     for (version, commit) in RELEASES {
         let release = Folder::new();
@@ -198,6 +201,7 @@ fn the_schema_files_are_what_migrate_prints() {
     for (dialect, parts) in [("postgres", POSTGRES), ("mysql", MYSQL), ("sqlite", SQLITE)] {
         for part in parts {
             let mut arguments = vec!["migrate", part.name, "--print", "--dialect", dialect];
+            // MySQL commits every schema change, so `migrate` refuses the option there.
             if dialect != "mysql" {
                 arguments.push("--no-transaction");
             }
@@ -254,6 +258,7 @@ fn has_one_effect(publisher: &str, consumer: &str) {
 
     let url = redis::url(Redis::shared().unwrap().port);
     let topic = postbox_testkit::unique_name("order");
+    // A short lease lets the successor of a killed relay or receiver take over soon.
     let lease = format!("relay.lease = '{}'", crate::support::lease::SHORT);
     let stream = format!("sink = 'redis'\nroutes = [{{ topic = '{topic}' }}]\nredis.url = '{url}'");
     std::fs::write(outbox.file("postbox.toml"), format!("{lease}\n[stream.main]\n{stream}")).unwrap();
@@ -263,6 +268,7 @@ fn has_one_effect(publisher: &str, consumer: &str) {
     outbox.ok(&["migrate"]);
     queue.ok(&["migrate"]);
     execute(&shop, "CREATE TABLE orders (id bigint PRIMARY KEY, total bigint)");
+    // `invoices` has no key, so that an order that is billed twice shows as a second row.
     execute(&billing, "CREATE TABLE invoices (order_id bigint, total bigint)");
     add_gates(&shop, &["postbox.outbox"]);
     add_gates(&billing, &["postbox.queue", "invoices"]);
@@ -294,6 +300,7 @@ fn has_one_effect(publisher: &str, consumer: &str) {
     outbox.ok(&["events", "replay", "--since", "1h", "--yes"]);
     until("the replay is dropped and the queue is empty", || {
         let status = &queue.json(&["status", "--json"])[0];
+        // The replay repeats at least order 1. Order 2 may not have been published yet when the replay was requested.
         let has_dropped_replay = status["received"] == 2 && status["duplicates"].as_u64() >= Some(1);
         let is_queue_empty = status["pending"] == 0 && status["retry"] == 0;
         has_dropped_replay && is_queue_empty

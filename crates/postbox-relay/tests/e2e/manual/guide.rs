@@ -27,6 +27,7 @@ fn run_until_interrupted(folder: &Folder, script: &str) {
     let (setup, relay) = script.trim_end().rsplit_once('\n').unwrap_or(("", script));
     let programs = std::path::Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap();
     let mut shell = Command::new("sh");
+    // With `exec`, the signal reaches the relay instead of the shell. `env` accepts variables at the start of the line.
     shell.args(["-ec", &format!("{setup}\nexec env {relay}")]).current_dir(folder.path());
     shell.env_clear().env("PATH", format!("{}:/usr/bin:/bin", programs.display()));
     shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -44,6 +45,7 @@ fn the_guides_sql_runs() {
         let (folder, database) = fresh();
         let url = Postgres::shared(PgVersion::installed()).url(&database);
         folder.ok(&["migrate", "outbox", "inbox"]);
+        // The listings assume these tables of the application.
         psql(
             &folder,
             &url,
@@ -90,6 +92,7 @@ fn the_retention_commands_work() {
     let page = postbox_testkit::page("docs/operate/retention.md");
     let [replay, search] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
 
+    // Without a configuration, postbox uses SQLite in `postbox.db`, and the relay prints its events.
     let folder = Folder::new();
     folder.ok(&["migrate"]);
     folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]);
@@ -100,6 +103,7 @@ fn the_retention_commands_work() {
     for line in replay.lines() {
         assert_eq!(folder.shell(line).code, Some(0), "{line}");
     }
+    // The block's first command is a dry run, so the event is printed only once more.
     relay.stdout.wait_until(|lines| lines.len() == 2);
     relay.stop();
 
@@ -114,9 +118,11 @@ fn the_inbox_commands_create_the_tables() {
     let page = postbox_testkit::page("docs/consume/inbox.md");
     let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
 
+    // `fresh` returns a folder that is configured for a new PostgreSQL database, and that database's name.
     let ended = fresh().0.shell(postgres);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 
+    // The listing creates the database `postbox`, so it needs a server of its own. A shell function points `mysql` there.
     let server = MariaDb::start().unwrap();
     let client = format!("mysql() {{ mariadb --no-defaults -h127.0.0.1 -P{} -uroot; }}", server.port());
     let ended = Folder::new().shell(&format!("{client}\n{mysql}"));
@@ -151,6 +157,7 @@ fn the_examples_setup_creates_tables_and_runs_a_relay() {
 
     let config = listings(page, "toml")[0].replace("localhost:9092", &Kafka::shared().bootstrap());
     std::fs::write(folder.file("postbox.toml"), config.replace("\"order\"", &format!("{topic:?}"))).unwrap();
+    // Other tests share the broker, so the consumer group needs a unique name too.
     let folder = folder.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
 
     let commands = listings(page, "sh")[0]

@@ -56,6 +56,7 @@ fn retry_dead_event(folder: &Folder, policy: &str) {
     relay.stop();
 
     let sent = stdout.all();
+    // Under `skip`, the first relay has already sent the later event.
     let expected = if policy == "block" { vec![dead, behind] } else { vec![dead] };
     assert_eq!(sent.len(), expected.len());
     assert!(sent.iter().zip(expected).all(|(line, id)| line.contains(id.trim())), "{sent:?}");
@@ -86,6 +87,7 @@ fn correct_payload(folder: &Folder, run_sql: impl Fn(&str)) {
 
     run_sql(&runbook_line("sql", "UPDATE postbox.outbox", id));
     follow_runbook(folder, "postbox events retry EVENT_ID", id);
+    // The runbook's statement sets the payload to `{"total": 10}`.
     relay.stdout.wait_for("\"total\"");
     until("the event is published", || is_in("published"));
     relay.stop();
@@ -124,6 +126,7 @@ fn the_skip_policy_unblocks_aggregates() {
 
 #[test]
 fn retiring_a_stream_leaves_the_others() {
+    // The first folder uses PostgreSQL, and the second SQLite.
     for folder in [migrated().0, Folder::new()] {
         let streams = || -> Vec<String> {
             let status = folder.json(&["status", "--json"]);
@@ -142,6 +145,9 @@ fn retiring_a_stream_leaves_the_others() {
             configure(stream);
             let relay = folder.leading_relay();
             relay.stdout.wait_for(id.trim()); // each has its own progress
+
+            // `retire` refuses a configured stream. Once the file names another one, it refuses because the relay still
+            // runs.
             folder.run(&["retire", stream, "--yes"]).failed_with(1, &["in this configuration"]);
             configure("other");
             folder.run(&["retire", stream, "--yes"]).failed_with(1, &["serves stream", "its relays' configuration"]);
@@ -153,11 +159,13 @@ fn retiring_a_stream_leaves_the_others() {
         let check = folder.run(&["check"]);
         assert!(check.code == Some(3) && check.stdout.contains("postbox retire old"), "{}", check.stdout);
 
+        // `invoice.sent` has no route, so it is dead, and must be discarded first. Its trace then still lists both streams.
         let discard = "postbox events discard --stream old --state dead,retry,waiting,delayed";
         folder.run(&["retire", "old", "--yes"]).failed_with(1, &["never sent (1)", discard]);
         assert_eq!(folder.shell(&format!("{discard} --yes")).code, Some(0));
         assert_eq!(folder.json(&["trace", dead.trim(), "--json"]).as_array().unwrap().len(), 2);
 
+        // Without `--yes`, the command only describes its effect, and exits with the usage code. `odl` is a deliberate typo.
         folder.run(&["retire", "old"]).failed_with(2, &["0 events pending", "--yes"]);
         folder.run(&["retire", "odl", "--yes"]).failed_with(1, &["no stream odl"]);
         follow_runbook(&folder, "postbox retire", "old");
@@ -180,6 +188,7 @@ fn a_copied_database_continues_after_a_rebase() {
     relay.stop();
 
     let pending = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
+    // The original needs no rebase. With the code 0, `failed_with` asserts a success that prints these words.
     folder.run(&["rebase", "--yes"]).failed_with(0, &["nothing to do"]);
 
     let server = Postgres::shared(PgVersion::installed());

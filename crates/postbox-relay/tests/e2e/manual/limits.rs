@@ -20,6 +20,7 @@ fn number(identifier: &str) -> usize {
 #[test]
 fn documented_limits_match_the_default_configuration() {
     let defaults = Folder::new().ok(&["config", "default"]).stdout;
+    // This section's table has the columns Limit, Default and Setting first. Its header row is skipped.
     let section = page(LIMITS).split("\n## ").find(|section| section.contains("`relay.lease`")).unwrap();
     let rows: Vec<&str> = section.lines().filter(|line| line.starts_with("| ")).skip(1).collect();
     assert!(!rows.is_empty());
@@ -37,6 +38,7 @@ fn documented_limits_match_the_default_configuration() {
         let line = defaults.lines().find(|line| line.trim_start_matches("# ").starts_with(&assignment)).expect(row);
 
         if documented == "none" {
+            // A key without a default is printed only as an example in a comment.
             assert!(line.starts_with('#'), "{key} has a default: {line}");
         } else {
             let value = line.split_once(" = ").unwrap().1.split_whitespace().next().unwrap();
@@ -50,6 +52,7 @@ fn documented_limits_match_constants_and_schema() {
     assert_eq!(number("postbox.payload_max()"), postbox::PAYLOAD_BYTES_MAX);
     // An identifier with `test:` is an HTML comment in the row. `PIECE` is the batch size of an admin operation.
     assert_eq!(number("test: piece"), postbox_sources::acts::PIECE);
+    // The row gives a multiple of `relay.events_max`, for which any value will do.
     assert_eq!(number("test: duplicates") * 8192, postbox_engine::repeated_max(8192));
 
     let (folder, database) = fresh();

@@ -50,6 +50,7 @@ fn answer(mut stream: TcpStream) -> std::io::Result<()> {
 }
 
 /// A shard whose latest sends have all failed counts as stalled, and only a success in that shard ends the stall.
+/// `aggregate_per_shard` takes the number of shards, and returns one aggregate id for each.
 fn end_stalls(folder: &Folder, aggregate_per_shard: impl Fn(usize) -> Vec<String>) {
     let shards = || folder.json(&["status", "--json"]).as_array().unwrap().clone();
 
@@ -68,6 +69,7 @@ fn each_command_works(
     aggregate_per_shard: impl Fn(usize) -> Vec<String>,
     add_old_stream: impl Fn(),
 ) {
+    // With a backoff of nine hours, a failed event stays in the state `retry` until a command changes it.
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\nretry = {{ base = \"9h\", pause_max = \"9h\" }}\n[stream.main.webhook]\n\
          url = \"http://127.0.0.1:{}/hook\"\nallow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n",
@@ -79,8 +81,10 @@ fn each_command_works(
     let folder = folder.env(lease::VARIABLE, "2s");
     let relay = folder.leading_relay();
 
+    // The test must not pass because it has found no code blocks.
     assert!(commands.len() > 20, "{commands:?}");
     for (n, line) in (1..).zip(commands) {
+        // Each command gets fresh events, because the previous one may have retried or discarded the others.
         let publish = |kind: &str, payload: &str| {
             folder.ok(&["publish", "order", &format!("{kind}{n}"), "order.placed", payload]).stdout.trim().to_owned()
         };
@@ -91,6 +95,7 @@ fn each_command_works(
         let published = [publish("good", "1"), publish("good", "2")];
         until("others are published", || published.iter().all(|id| state(id) == "published"));
 
+        // The failures above may have stalled a shard, which would fail the check.
         if *line == "postbox check" {
             end_stalls(&folder, &aggregate_per_shard);
         }
@@ -100,6 +105,7 @@ fn each_command_works(
             add_old_stream();
         }
 
+        // This command never exits by itself, so it only has to start.
         if *line == "postbox relay --config FILE" {
             let second = folder.relay(&["--config", "postbox.toml"]);
             second.stderr.wait_for("Ctrl-C stops it");
@@ -134,6 +140,7 @@ fn each_command_works_on_postgresql_full_tier() {
     let (folder, database) = migrated();
     let name = execute(&database, "SELECT current_database()")[0][0].clone().unwrap();
 
+    // The runbook's SQL terminates a long transaction (`PID`) and rolls back a prepared one (`GID`), so create one of each.
     let open = {
         let database = database.clone();
         let server = Postgres::shared(PgVersion::installed());

@@ -56,17 +56,20 @@ fn readme_needs_only_a_pooler(file: &str) {
         SELECT 'order', 'a', 'order.placed', json_build_object('id', gen_random_uuid(), 'total', 1)
         FROM generate_series(1, 60)";
 
+    // This pooler uses its sessions in turn, so that even a lone client changes sessions between transactions.
     let pooler = PgBouncer::start_rotating(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    // The test without a pooler creates the README's database on the same server.
     let commands = readme_commands(file).replace("postbox_example", "pooled_example");
 
     run_readme(&commands, pooler.port(), |running, database| {
         running.stdout.wait_for("billing order");
         execute(database, PUBLISH);
+        // The example's own order is the 61st.
         until("all are billed", || execute(database, "SELECT count(*) FROM invoices") == [[Some("61".into())]]);
         assert_bills(running, database);
 
-        // The example's worker has its option `listen` on.
-        // Leftovers are the state that clients have left in the pool's sessions.
+        // Leftovers are the state that clients have left in the pool's sessions. Only `LISTEN` is expected, because the
+        // example's worker has its option `listen` on.
         let leftovers = pooler.leftovers(database).unwrap();
         assert!(leftovers.iter().all(|leftover| leftover == "LISTEN postbox_queue"), "{leftovers:?}");
     });
@@ -85,6 +88,7 @@ fn run_readme(commands: &str, port: u16, verify: impl FnOnce(Running, &str)) {
     let terminal = Terminal::new(None);
     terminal.run(&format!("(cd '{ROOT}' && git ls-files clients 'LICENSE-*' | tar -cT -) | tar -x"));
 
+    // The terminal's role has the name of its database, and may create others.
     let login = format!("export PGHOST=127.0.0.1 PGPORT={port} PGUSER={}", terminal.database);
     terminal.run(&format!("{login}\nstate=$PWD/state\n{setup}export -p >\"$state\""));
 
@@ -93,7 +97,8 @@ fn run_readme(commands: &str, port: u16, verify: impl FnOnce(Running, &str)) {
     verify(running, database);
 }
 
-/// Ctrl-C reaches every process in the terminal's foreground, whose group `setsid` stands for.
+/// Waits for the example's invoice, and then checks that Ctrl-C stops the command. Ctrl-C signals a whole process group, so
+/// the callers start the command with `setsid`.
 fn assert_bills(mut running: Running, database: &str) {
     let billed = "SELECT total FROM invoices JOIN orders USING (total) WHERE order_id = id";
     running.stdout.wait_for("billing order");
@@ -123,6 +128,7 @@ fn packages_apply_an_event(library: &str, language: &str, file: &str, project: &
     let terminal = Terminal::new(Some(packages(library)));
     gather_packages(&terminal);
     terminal.write(file, listings(readme, language)[0]);
+    // `.bin/postbox` links to the binary under test. Removing it leaves only the one that the package installs.
     terminal.run(&format!("{project}\nrm .bin/postbox\nPACKAGES=$PWD/dist\n{install}"));
 
     assert_bills(terminal.start(&format!("{project}\n{export}\nsetsid {run}")), &terminal.database);
@@ -167,6 +173,7 @@ fn full_tier_the_python_tutorial_bills_each_order_once() {
     in_second_terminal(place);
     billed(1);
 
+    // The handler prints its process id and then sleeps for 15 seconds, so the kill comes before its commit.
     let (place_second, kill) = kill.split_once('\n').unwrap();
     in_second_terminal(place_second);
     let line = worker.stdout.wait_for("billing order 2");
@@ -195,6 +202,7 @@ fn full_tier_the_python_tutorial_bills_each_order_once() {
     billed(3);
     worker.stop();
 
+    // Only the third order was placed after the switch to Redis.
     let entries: usize = tokio::runtime::Runtime::new().unwrap().block_on(broker.run("XLEN order")).unwrap();
     assert_eq!(entries, 1);
     assert_eq!(terminal.sql("SELECT order_id FROM invoices ORDER BY 1"), [["1"], ["2"], ["3"]]);

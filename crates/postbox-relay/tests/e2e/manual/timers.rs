@@ -22,6 +22,7 @@ impl Recipe {
         crate::libraries::prepare("python");
 
         let (folder, database) = fresh();
+        // This creates postbox's tables and subscribes the consumer, so that it gets events before its workers have started.
         folder.ok(&["run", "--migrate", "--consumer", consumer, "--", "/bin/true"]);
         execute(&database, "CREATE TABLE orders (id text PRIMARY KEY, state text)");
         execute(&database, "CREATE TABLE reports (night text, orders bigint)");
@@ -71,6 +72,7 @@ fn python_cancels_only_an_order_that_is_overdue_and_unpaid() {
     recipe.commit(
         "soon = timedelta(seconds=2); place(tx, 'a'); place(tx, 'b', soon); place(tx, 'c', soon); assert pay(tx, 'b')",
     );
+    // The four events are the payment of b, the timeouts of b and c, and the cancellation of c. Order a has 30 minutes.
     recipe.wait_for_inbox(4);
     recipe.commit("assert not pay(tx, 'c')");
 
@@ -83,11 +85,13 @@ fn python_runs_a_nightly_job_once_however_often_it_is_published() {
     let recipe = Recipe::new("nightly", "reports");
     let publish = |time: &str| recipe.commit(&format!("publish_last_night(tx, datetime.fromisoformat('{time}'))"));
 
+    // The job is due at 03:00 UTC. These are the same instant in two time zones.
     publish("2030-05-01T03:00Z");
     publish("2030-04-30T23:00-04:00");
     let _running = recipe.start();
     recipe.wait_for_inbox(1);
 
+    // 02:59 still belongs to the previous night, and so is the second repetition.
     publish("2030-05-02T02:59Z");
     publish("2030-05-02T03:00Z");
     until("the repetitions are dropped", || recipe.values("SELECT duplicates >= 2 FROM postbox.queue_receiver") == "t");

@@ -116,6 +116,8 @@ fn a_document_with_other_names_is_dead_until_they_are_configured() {
 #[test]
 fn a_payload_that_mongoose_has_omitted_is_reported() {
     let shop = Shop::migrated("");
+    // Mongoose adds `__v` to its documents, and omits an empty object unless the schema has `minimize: false`. An event then
+    // becomes a tombstone by accident. These two documents have the field `payload`, so they need no warning.
     shop.insert("outbox", doc! { "aggregateId": 1, "payload": {}, "__v": 0 });
     shop.insert("outbox", doc! { "aggregateId": 1, "payload": null, "__v": 0 });
     assert!(!shop.folder.ok(&["check"]).stdout.contains("minimize"));
@@ -124,6 +126,7 @@ fn a_payload_that_mongoose_has_omitted_is_reported() {
         shop.insert("outbox", doc! { "aggregateId": 1, "__v": 0 });
     }
     assert!(shop.folder.ok(&["check"]).stdout.contains("minimize: false"));
+    // The relay sends all four documents, and warns only once.
     assert_eq!(crate::relay::once::once(&shop.folder, 0, 4).stderr.matches("minimize: false").count(), 1);
 }
 
@@ -146,6 +149,7 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
     for (aggregate, kind) in [("1", "unroutable"), ("1", "order.placed"), ("2", "order.placed")] {
         shop.publish(aggregate, kind);
     }
+    // No route matches the first event, so it is dead and blocks the second. Only order 2 is delivered.
     crate::relay::once::once(&shop.folder, 3, 1);
 
     // Asserts that erasing fails without `--discard`, and that it leaves no stored event with it.
@@ -153,11 +157,13 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
     shop.publish("1", "order.paid");
     crate::relay::once::once(&shop.folder, 0, 1);
 
+    // The oplog still has this insert, so the relay sends it. The drop then stops the stream until it is recovered.
     shop.publish("1", "order.shipped");
     shop.runtime.block_on(shop.database.collection::<Document>("outbox").drop().into_future()).unwrap();
     crate::relay::once::once(&shop.folder, 3, 1);
 }
 
+/// The checkpoint must advance even without events, because a stream stops once the oplog no longer contains it.
 #[test]
 fn every_single_run_stores_the_position_of_a_quiet_collection() {
     let shop = Shop::migrated("");
@@ -166,6 +172,7 @@ fn every_single_run_stores_the_position_of_a_quiet_collection() {
     let mut checkpoints = HashSet::new();
     for _ in 0..3 {
         crate::relay::once::once(&shop.folder, 0, 0);
+        // The stream's lease is stored under the stream's name as its sort key, `sk`.
         let lease = shop.runtime.block_on(state.find_one(doc! { "_id.sk": "main" }).into_future()).unwrap().unwrap();
         assert!(checkpoints.insert(lease.get_str("checkpoint").unwrap().to_owned()));
     }
@@ -181,6 +188,8 @@ fn a_stream_keeps_the_id_field_that_was_unique_at_its_start() {
     // Asserts that `postbox check` exits with 0 and prints these words.
     let check = |words: &[&str]| crate::table::check(&shop.folder, 0, words);
 
+    // `messageId` counts as the event id only with a unique index, so `_id` is used for now. The header `outbox_id` carries
+    // an id that is not a UUID.
     shop.insert("outbox", doc! { "_id": 1, "key": "a", "messageId": 7, "data": { "total": 5 } });
     check(&["is not the event id", "outbox_id=1", r#"body: {"total":5}"#]);
 
@@ -203,6 +212,7 @@ fn a_replay_sends_the_published_documents_in_order() {
     shop.publish("1", "order.pending");
 
     let replay = || folder.json(&["events", "replay", "--aggregate", "order/1", "--yes", "--json"]);
+    // The event that is still pending is not replayed.
     assert_eq!(replay()["changed"], 120);
     assert_eq!(folder.json(&["events", "discard", "--state", "replay", "--yes", "--json"])["changed"], 120);
 
@@ -210,6 +220,7 @@ fn a_replay_sends_the_published_documents_in_order() {
     assert_eq!(shop.status()["replay"], 120);
     let sent = folder.ok(&["relay", "--once"]).stdout;
     assert!(ids.iter().map(|id| sent.find(id).unwrap()).is_sorted());
+    // These are the 120 replays and the pending event.
     assert_eq!(sent.lines().count(), 121);
 
     let relay = folder.leading_relay();
@@ -223,10 +234,12 @@ fn no_document_is_sent_again_under_another_id() {
     shop.publish("1", "order.placed");
     crate::relay::once::once(&shop.folder, 0, 1);
 
+    // With another field as the id, a replay of the first document would not be recognized as a duplicate.
     let folder = shop.folder.env("POSTBOX__SOURCE__MONGODB__EVENT_ID", "event_type");
     let replay = ["events", "replay", "--aggregate", "order/1", "--yes", "--json"];
     folder.run(&replay).failed_with(3, &["older than the setting event_id"]);
 
+    // Only a document that is written after a relay has run with the new setting can be replayed.
     crate::relay::once::once(&folder, 0, 0);
     folder.ok(&["publish", "order", "1", "order.paid", "{}"]);
     crate::relay::once::once(&folder, 0, 1);
@@ -241,6 +254,7 @@ fn reconcile_resends_a_missing_event_once() {
     let id = shop.publish("1", "order.placed");
     crate::relay::once::once(&shop.folder, 0, 1);
 
+    // No consumer runs, so the inbox lacks the event. The second run must not queue it again.
     let resend = ["reconcile", "--inbox", &url, "--consumer", "billing", "--resend", "--yes"];
     assert!(shop.folder.run(&resend).stdout.contains(&id));
     shop.folder.ok(&resend);
@@ -272,6 +286,7 @@ fn successors_say_why_they_wait_for_a_lease_that_was_not_released_full_tier() {
     shop.folder.ok(&["migrate"]);
     let first = shop.folder.leading_relay();
 
+    // This delays each write of the lease for longer than the stopping relay waits for its release.
     let slow = doc! { "failCommands": ["findAndModify"], "blockConnection": true, "blockTimeMS": 25_000 };
     server.run(doc! { "configureFailPoint": "failCommand", "mode": "alwaysOn", "data": slow }).unwrap();
     first.signal("TERM");
@@ -305,6 +320,7 @@ fn invalid_settings_are_refused_without_showing_the_password() {
         let folder = Folder::new().env("DATABASE_URL", url);
         std::fs::write(folder.file("postbox.toml"), format!("[stream.main]\nsink = 'stdout'\n{config}")).unwrap();
         let output = folder.run_relay(&[]);
+        // `ret@` is the end of both passwords. It also reveals a redaction that stops at the first `@`.
         assert!(!output.stderr.contains("ret@"), "{}", output.stderr);
         output.failed_with(2, &[problem]);
     }
@@ -323,6 +339,7 @@ fn the_rust_crate_writes_only_in_a_transaction_and_accepts_an_event_once() {
         assert!(matches!(outbox.publish(&mut session, &event).await, Err(Error::NoTransaction)));
         assert!(matches!(inbox.accept(&mut session, event.id()).await, Err(Error::NoTransaction)));
 
+        // The first transaction aborts, so the event is still new in the second. The two that commit leave one invoice each.
         for (is_new, commits) in [(true, false), (true, true), (false, true)] {
             session.start_transaction().await.unwrap();
             assert!(matches!(outbox.publish(&mut session, &event.clone().json_text("{")).await, Err(Error::Event(_))));

@@ -25,6 +25,7 @@ fn each_alert_has_a_passing_test_and_a_runbook_full_tier() {
         assert!(anchors.contains(runbook), "{alert}: the page has {anchors:?}");
         assert!(postbox_testkit::page(RUNBOOK).contains(&format!("`{alert}`")), "the runbook does not list {alert}");
 
+        // The list of expected alerts must have an entry, because an empty list only tests that the alert stays silent.
         let raised = format!("alertname: {alert}\n        exp_alerts:\n          - ");
         assert!(tests.contains(&raised), "no test raises {alert}");
     }
@@ -45,7 +46,7 @@ fn alerts_and_reference_match_the_exported_metrics() {
     let relay = folder.leading_relay();
     let (_, _, mut text) = get(&address(&relay), "/metrics");
 
-    // The same holds for tenants.
+    // Likewise, only `[tenants]` exports the tenants' metrics. Their names appear even though the listing file is missing.
     std::fs::write(folder.file("tenants.toml"), "tenants = { file = 'none', schema = '{tenant}' }").unwrap();
     let with_tenants = folder.relay(&["--config", "tenants.toml"]);
     text += &get(&address(&with_tenants), "/metrics").2;

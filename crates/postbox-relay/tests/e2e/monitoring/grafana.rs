@@ -28,6 +28,9 @@ fn every_query_returns_data_and_consumer_lag_is_exact_full_tier() {
     let topic = topic_name();
     kafka.create_topic(&topic, 1, &[]).unwrap();
     join_group(&kafka.bootstrap(), &topic, &topic);
+
+    // The real group has the topic's name. The group `misspelled` does not exist, which the relay must log. The empty
+    // argument adds no keys to `[stream.main.kafka]`.
     let (folder, _) = to_topic(&kafka.bootstrap(), &topic, &format!("consumer_groups = ['{topic}', 'misspelled']"), "");
     let publish = || folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
     for _ in 0..3 {
@@ -55,9 +58,11 @@ fn every_query_returns_data_and_consumer_lag_is_exact_full_tier() {
     let dashboard: Value = DASHBOARD.parse().unwrap();
     let targets = dashboard["panels"].as_array().unwrap().iter().flat_map(|panel| panel["targets"].as_array().unwrap());
     let queries = Vec::from_iter(targets.map(|target| target["expr"].as_str().unwrap()));
+    // The loop below would also pass if a change in the dashboard's layout hid its queries.
     assert!(queries.len() >= 12);
 
     for query in queries {
+        // Grafana would fill in these variables.
         let query = query.replace("$__rate_interval", "1m").replace("$job", "shop").replace("$stream", "main");
         let encoded = String::from_iter(query.bytes().map(|byte| format!("%{byte:02x}")));
         until(&query, || {

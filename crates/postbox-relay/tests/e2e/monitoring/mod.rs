@@ -137,6 +137,7 @@ fn metrics_count_deliveries_and_agree_with_status() {
     }
     assert_eq!(idle["postbox_ready_streams{stream=\"main\",sink=\"stdout\"}"], 1.0);
 
+    // Of these events, 20 are published, one is delayed, and one becomes dead because no route matches its type.
     execute(
         &database,
         "SELECT postbox.publish('order', n::text, 'order.placed', '1') FROM generate_series(1, 20) n; \
@@ -176,6 +177,7 @@ fn metrics_count_deliveries_and_agree_with_status() {
     }
     assert_eq!(now[&format!("postbox_owned_shards{DATABASE_LABELS}")], 1.0);
 
+    // A dead event's age counts from its creation, and a bin's from when the cursor passed it. Both become an hour or more.
     let old = "UPDATE postbox.held SET event_created_at = now() - interval '1 hour'; \
                UPDATE postbox.cursor SET at = at - interval '2 hours'";
     execute(&database, old);
@@ -198,7 +200,7 @@ fn a_slow_destination_keeps_the_relay_ready_full_tier() {
     std::thread::spawn(move || {
         for mut stream in listener.incoming().map_while(Result::ok) {
             request(&stream);
-            std::thread::sleep(std::time::Duration::from_millis(250)); // the schedule: 240 answers take a minute
+            std::thread::sleep(std::time::Duration::from_millis(250)); // the schedule: 240 answers take two stall timeouts
             stream.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n").unwrap();
         }
     });
@@ -260,6 +262,7 @@ fn a_standby_is_ready() {
 
     let leads =
         |relay: &Running| metrics(&address(relay)).get(&format!("postbox_leading_shards{RELAY_LABELS}")).copied();
+    // The standby has never held the shard, so it has no series for it.
     assert_eq!((leads(&first), leads(&second)), (Some(1.0), None));
     first.stop();
     second.stop();
@@ -325,6 +328,7 @@ fn an_unavailable_or_silent_destination_is_reported_full_tier() {
     drop(receiver);
     let destination = format!("127.0.0.1:{port}");
     not_ready(&relay, "destination", &[&destination, "postbox check"]);
+    // The URL's path, here `/secret`, may be a credential and must not be shown.
     assert!(reasons(&address(&relay)).iter().all(|reason| !reason.to_string().contains("secret")));
 
     let receiver = TcpListener::bind(&destination).unwrap();
@@ -359,6 +363,7 @@ fn an_unavailable_receiver_of_a_route_is_reported_full_tier() {
 
 #[test]
 fn heartbeats_are_measured_or_reported_missing_full_tier() {
+    // An outbox on PostgreSQL, and one on SQLite.
     for folder in [migrated().0, Folder::new()] {
         let folder = folder.env("POSTBOX__HEARTBEAT__EVERY", "1s");
         let relay = folder.leading_relay();

@@ -22,6 +22,7 @@ fn failing_outbox(sections: &str) -> (Outbox, Receiver) {
 fn every_line_on_stderr_is_json() {
     let (outbox, _receiver) = failing_outbox("log.format = 'json'");
     let folder = &outbox.folder;
+    // The line break, the quote and the escape character must survive in the log's JSON.
     let published =
         folder.ok(&["publish", "order", "4\n2", "order.placed", "13", "--header", "correlation_id=\"c\x1b"]);
 
@@ -40,6 +41,7 @@ fn every_line_on_stderr_is_json() {
     relay.signal("TERM");
     assert_eq!(relay.wait(), 0);
 
+    // Other commands also write errors and notices to stderr, and so does a relay with an invalid configuration.
     let others = [
         folder.run(&["events", "discard"]),
         folder.run(&["events", "list", "--since", "2026-12-17", "--state", "nope"]),
@@ -77,7 +79,9 @@ fn results_and_attempts_are_counted_by_event_type() {
         );
         assert_eq!(metrics.get(&series), Some(&f64::from(count)), "{series}: {metrics:?}");
     }
+    // The histogram has one sample per published or dead event, not one per attempt.
     assert_eq!(metrics[&format!("postbox_delivery_attempts_count{{{stream}}}")], 2.0);
+    // Aggregate ids and headers must not become labels, and the metrics port must not serve the dashboard's API.
     assert!(!get(&address, "/metrics").2.contains("secret"));
     assert_eq!(get(&address, "/api/v1/events").0, 404);
 }
@@ -98,6 +102,8 @@ fn slack_and_pagerduty_are_notified_full_tier() {
     let routes = "routes = [{ event_type = 'order.*', topic = 't' }]\nretry = { base = '1h', pause_max = '1h' }";
     outbox.configure(&format!("{notify}\n[stream.main]\n{}{routes}", crate::table::failures::webhook_keys(&failing)));
 
+    // The first event waits an hour for its retry, which causes the lag alert. The second matches no route, and so is dead.
+    // Unless it is escaped, its aggregate id would notify everyone in a Slack channel.
     outbox.folder.ok(&["publish", "order", "1", "order.late", "13"]);
     outbox.folder.ok(&["publish", "order", "<!channel>", "unroutable", "1"]);
     let _relay = outbox.folder.leading_relay();

@@ -31,6 +31,8 @@ fn a_missing_destination_is_reported_everywhere_full_tier() {
 
     let outbox = Outbox::sqlite();
     let server = Redis::shared().unwrap();
+    // The Redis stream `later` does not exist, and by default the sink does not create it. With only one attempt allowed,
+    // the events would be dead if a missing destination used an attempt.
     outbox.configure(&format!(
         "[stream.main]\nsink = 'redis'\nroutes = [{{ topic = 'later' }}]\nretry.attempts_max = 1\nredis.url = {:?}",
         url(server.port)
@@ -42,6 +44,7 @@ fn a_missing_destination_is_reported_everywhere_full_tier() {
     }
     not_ready(&relay, "destination", &["does not exist", "without using up attempts"]);
 
+    // Redis has no command that only creates a stream, so this creates a consumer group along with it.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(server.run::<()>("XGROUP CREATE later readers $ MKSTREAM")).unwrap();
     outbox.wait_for("retry", 0);

@@ -18,6 +18,7 @@ const IMMEDIATE: &str = "SET CONSTRAINTS ALL IMMEDIATE";
 const SERIALIZATION_FAILURE: &str = "40001";
 const OBJECT_IN_USE: &str = "55006";
 
+/// Inserts events whose types are the numbers `n` from 1 to `count`. `order` is an SQL expression for the aggregate id.
 fn insert_many(writer: &Writer, order: &str, count: u64) {
     writer.run(&format!("{INSERT} SELECT 'order', {order}, n FROM generate_series(1, {count}) n"));
 }
@@ -85,10 +86,12 @@ fn several_aggregates_and_savepoints_keep_their_order() {
         slow.publish(1, "second");
 
         shop.begin("first").finish();
+        // The triggers fire, but their work is rolled back, so they must do it again at the commit.
         slow.run(&format!("RELEASE a; SAVEPOINT b; {IMMEDIATE}; ROLLBACK TO b"));
         slow.publish(1, "third");
         slow.finish();
 
+        // All events of an overtaken transaction get new ids, so `other` moves too, although it belongs to order 2.
         let stored = shop.sql("SELECT string_agg(event_type, ' ' ORDER BY id) FROM postbox.outbox");
         assert_eq!(stored, "first other second third");
         assert_eq!(shop.deliver(), "first second third");
@@ -106,9 +109,11 @@ fn assert_linear_cost(events: u64) {
             insert_many(&slow, "n % 100", count);
             shop.begin("0").finish();
 
+            // A fixed allowance per event rules out that each event's trigger reads the whole transaction again.
             let pages = pages_at_commit(&slow);
             assert!(pages < 50 * count, "{pages} pages for {count} events");
 
+            // The newest rows must be the overtaking event 0, followed by the events 1 to `count`.
             let count_misplaced = format!(
                 "SELECT count(*)
                  FROM (SELECT event_type, row_number() OVER (ORDER BY id DESC) - 1 AS age FROM postbox.outbox) o
@@ -133,6 +138,7 @@ fn a_very_large_transaction_has_a_linear_cost_full_tier() {
 fn a_long_transaction_does_not_read_a_busy_outbox() {
     for shop in shops() {
         let slow = shop.begin("second");
+        // Beyond 1,000 events of other transactions, the trigger assigns new ids without reading those events.
         insert_many(&shop.writer(), "2", 10_000);
         shop.begin("first").finish();
 
@@ -166,6 +172,7 @@ fn order_holds_across_a_change_of_partition() {
 #[test]
 fn order_holds_if_the_partition_changes_during_a_commit() {
     let shop = Shop::new(PgVersion::installed(), "source.commit_order = true\nsource.retention = '12s'");
+    // This trigger stops a commit just before it assigns new ids, for as long as `newer` holds the advisory lock.
     shop.sql(
         "CREATE FUNCTION hold() RETURNS trigger LANGUAGE plpgsql
          AS 'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END';
@@ -182,6 +189,8 @@ fn order_holds_if_the_partition_changes_during_a_commit() {
         scope.spawn(|| older.finish());
         until("the partition has changed", || newer.run("SELECT postbox.bin()") != partition);
 
+        // `third` gets a lower id than the new one of `second`, and its trigger cannot see the older partition. The
+        // older commit must therefore skip enough ids to make that trigger assign a new id anyway.
         newer.run("BEGIN");
         newer.publish(1, "third");
         newer.run("SELECT pg_advisory_unlock(1)");
@@ -197,6 +206,7 @@ fn a_commit_does_not_wait_for_another_partition() {
         let slow = shop.begin("second");
         let oldest = slow.run("SELECT (postbox.bin() + 2) % 6");
 
+        // This imitates retention, which empties an old partition and moves its held events to `outbox_kept`.
         let retention = shop.writer();
         retention.run(&format!("BEGIN; TRUNCATE postbox.outbox_{oldest}; LOCK postbox.outbox_kept"));
         shop.begin("first").finish();
@@ -233,6 +243,7 @@ fn immediate_constraints_decide_the_order_at_that_statement() {
         slow.finish();
         assert_eq!(shop.deliver(), "first second third");
 
+        // Here the trigger fires before the event is overtaken. It does not fire again, so the order stays wrong.
         let slow = shop.begin("second");
         slow.run(IMMEDIATE);
         shop.begin("first").finish();
@@ -274,6 +285,7 @@ fn the_writers_role_needs_no_further_privilege() {
         let role = unique_name("writer");
         shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &format!("{role},{role}_relay")]).stdout);
 
+        // PostgreSQL treats READ UNCOMMITTED as READ COMMITTED, so the trigger must assign new ids at this level too.
         let slow = shop.writer();
         slow.run(&format!("BEGIN ISOLATION LEVEL READ UNCOMMITTED; SET ROLE \"{role}\""));
         slow.publish(1, "second");
@@ -291,7 +303,7 @@ fn a_publication_fails_no_commit() {
         assert_eq!(shop.race(), "first second");
         assert!(shop.folder.ok(&["check"]).stdout.contains("publication \"copies\""));
 
-        // PostgreSQL now refuses every UPDATE.
+        // PostgreSQL now refuses every UPDATE. The trigger only warns, so the event commits with its old id.
         for bin in 0..6 {
             shop.sql(&format!("ALTER TABLE postbox.outbox_{bin} REPLICA IDENTITY NOTHING"));
         }
@@ -313,6 +325,7 @@ fn only_an_overtaken_event_changes_its_returned_id() {
     }
 }
 
+/// PostgreSQL refuses to truncate or alter a table with a pending trigger. Without the setting, there is no such trigger.
 #[test]
 fn changing_the_outbox_after_publishing_needs_immediate_constraints() {
     let without = Shop::new(PgVersion::installed(), "");

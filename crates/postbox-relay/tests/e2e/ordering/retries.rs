@@ -22,6 +22,7 @@ fn fail_two_orders(folder: &Folder, policies: &[&str]) {
     deliver(folder);
 }
 
+/// Sends what can be sent. The relay exits with 3, because dead events remain.
 fn deliver(folder: &Folder) {
     folder.run(&["relay", "--once"]).failed_with(3, &["dead"]);
 }
@@ -45,11 +46,13 @@ fn counts_only_overtaken_events(folder: &Folder, expire: impl FnOnce()) {
     assert_eq!(overtaken(folder, "--stream skip --aggregate order/2"), 0);
     assert_eq!(overtaken(folder, "--stream block"), 0);
 
+    // Discarding unblocks `cancelled`, but that overtakes `placed` only once a relay has sent it.
     folder.ok(&["events", "discard", "--stream", "block", "--state", "dead", "--yes"]);
     assert_eq!(overtaken(folder, "--stream block --state discarded"), 0);
     deliver(folder);
     assert_eq!(overtaken(folder, "--stream block --state discarded"), 1);
 
+    // Order 2 now counts too, because retention could have removed a later event of it.
     expire();
     assert_eq!(overtaken(folder, "--stream skip"), 2);
 }
@@ -75,6 +78,7 @@ fn sqlite_counts_only_overtaken_events() {
     });
 }
 
+/// This source cannot rule out that an event was overtaken, so order 2 counts too.
 #[test]
 fn mysql_counts_all_dead_events() {
     let site = Site::new(Server::MySql);

@@ -22,6 +22,7 @@ fn check_warns_of_a_kafka_topic_per_event_type() {
     let report = check(&site, &format!("{sink}\nroutes = [{{ topic = '{{event_type}}' }}]"));
     let (_, hint) = report.split_once(WARNING).expect(&report);
 
+    // The hint suggests a rule in backticks. Pasting that rule must end the warning.
     let rule = hint.split('`').nth(1).unwrap();
     let report = check(&site, &format!("{sink}\nroutes = [{rule}]"));
     assert!(!report.contains(WARNING), "{report}");
@@ -34,6 +35,7 @@ fn check_warns_of_events_with_their_own_destination() {
 
     for server in [Server::Postgres, Server::MySql] {
         let site = Site::new(server);
+        // These are two events of one aggregate. Giving one of them its own destination then splits the aggregate.
         site.publish("placed cancelled");
         assert!(!check(&site, &stream).contains(WARNING));
 

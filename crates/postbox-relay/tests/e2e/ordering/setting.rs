@@ -29,6 +29,8 @@ fn check_offers_the_setting_and_it_stays_until_it_is_turned_off() {
 
     configure(&shop, ON);
     follow_check_hints(&shop);
+
+    // Without the key, a migration keeps the stored value. Only an explicit `false` turns the setting off.
     configure(&shop, "");
     shop.folder.ok(&["migrate"]);
     assert_eq!(shop.race(), "first second");
@@ -52,6 +54,7 @@ fn a_relay_warns_until_a_migration_has_stored_the_key() {
     assert_eq!(warnings(), [false; 2]);
 }
 
+/// A role whose grants predate the function `commit_order` may be unable to call it.
 #[test]
 fn a_role_without_the_new_functions_passes_the_check() {
     let shop = Shop::new(PgVersion::installed(), "");
@@ -75,6 +78,7 @@ fn migrating_again_waits_for_no_writer() {
 
 #[test]
 fn a_printed_script_stores_it_in_any_schema() {
+    // The name has characters that are special in SQL literals and in `format()`, and a placeholder of the trigger's source.
     let shop = Shop::empty(PgVersion::installed(), &format!("{ON}\nsource.schema = \"It's 9% $bin\""));
     shop.sql(&shop.folder.ok(&["migrate", "--print"]).stdout);
 
@@ -103,6 +107,8 @@ fn repair_restores_the_triggers() {
 fn repair_keeps_the_order_of_the_rows_that_it_moves() {
     for shop in shops() {
         assert_eq!(shop.race(), "first second");
+
+        // Bin -1 is `outbox_kept`, which no cursor reads, so `repair` must move this row. `replica` turns triggers off.
         shop.sql(
             "SET session_replication_role = replica;
              INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, bin)

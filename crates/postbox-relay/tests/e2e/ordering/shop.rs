@@ -9,6 +9,7 @@ use tokio::runtime::Runtime;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
 
 pub(super) const CONFIG: &str = "stream.main.sink = 'stdout'\n";
+/// Locks the only row of `orders`. Order is guaranteed only among transactions that update the same row.
 pub(super) const UPDATE: &str = "UPDATE orders SET version = version + 1";
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
@@ -26,6 +27,7 @@ pub(super) fn shops() -> impl Iterator<Item = Shop> {
 }
 
 impl Shop {
+    /// A database that is not migrated yet. `keys` are further lines of the configuration.
     pub(super) fn empty(version: PgVersion, keys: &str) -> Shop {
         let url = Postgres::shared(version).create_database();
         Shop { folder: Folder::with_config(&format!("{CONFIG}{keys}")).env("DATABASE_URL", &url), url }
@@ -61,7 +63,7 @@ impl Shop {
         writer
     }
 
-    /// `first` overtakes `second`. Returns the order of their delivery.
+    /// Inserts the event `second` before `first`, but commits `first` earlier. Returns the order of their delivery.
     pub(super) fn race(&self) -> String {
         let slow = self.begin("second");
         self.begin("first").finish();

@@ -33,6 +33,7 @@ fn a_relay_works_in_transaction_mode() {
     let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
 
     folder.ok(&["migrate"]);
+    // The check passes, but names what this mode lacks: notifications from writers, and early takeover.
     check(&folder, 0, &["transaction mode works", "wake an idle relay", "before its lease expires", SOURCE_URL]);
 
     let relay = folder.leading_relay();
@@ -62,6 +63,7 @@ fn a_relay_works_in_transaction_mode() {
     assert!(!check(&direct, 0, &["writers notify"]).contains("transaction mode"));
 }
 
+/// Early takeover is off if either the holder or the standby is behind a pooler in transaction mode.
 #[test]
 fn a_pooled_and_a_direct_relay_wait_for_each_others_leases() {
     let (_, database) = migrated();
@@ -107,6 +109,7 @@ fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
 
     let is_own_outbox = source.is_empty();
     if !is_own_outbox {
+        // The pooler is the only problem (exit code 3), and the check still goes on to the privileges.
         check(&pooled, 3, &["pool_mode = transaction", SOURCE_URL, "privileges", "1 problem"]);
         refused(&pooled, &["reads an existing table", "pool_mode = transaction", SOURCE_URL]);
     }
@@ -159,6 +162,7 @@ fn a_wrong_password_through_a_pooler_stops_the_relay() {
     refused(&folder, &["authentication failed", "check the user, the password"]);
     refused(&Folder::new().env("DATABASE_URL", &pooler.url(&database)), &["requires a password"]);
 
+    // A byte order mark and a Windows line ending are not part of the password.
     std::fs::write(folder.file("password"), "\u{feff}secret\r\n").unwrap();
     folder.leading_relay().stop();
 }
@@ -274,6 +278,7 @@ async fn publish_with_each_driver(url: String, n: usize) -> Vec<String> {
     ids
 }
 
+/// A timeout that postbox set for a whole session would stay on the server's connection, and apply to the next client.
 #[test]
 fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
     const LEAKED: &str = "SELECT current_setting('lock_timeout') <> '0' OR current_setting('statement_timeout') <> '0', \

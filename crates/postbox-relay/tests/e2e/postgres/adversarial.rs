@@ -27,6 +27,7 @@ fn against_the_adversary(version: PgVersion) {
     // On the shared server, other tests' transactions would keep retention from emptying partitions.
     let server = Postgres::start(version).unwrap();
     let url = server.create_database();
+    // The short retention makes the relay empty partitions during the test, which must lose no event.
     let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__SOURCE__RETENTION", "2s");
     folder.ok(&["migrate"]);
 
@@ -44,6 +45,7 @@ fn against_the_adversary(version: PgVersion) {
         let relay = folder.leading_relay();
         let stdout = relay.stdout.clone();
         until("the relay has sent its share", || stdout.all().len() > EVENTS_PER_RELAY || written.load(Relaxed));
+        // A graceful stop settles everything that was sent, which is why the test can forbid duplicates.
         relay.stop();
         seen.extend(stdout.all().iter().map(|line| event(line)));
         relays += 1;

@@ -63,11 +63,13 @@ fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) 
     assert_delivered(&relay, 1, last + 1);
     outbox.wait_for("pending", 0);
     outbox.folder.ok(&["check"]);
+    // The command succeeds. `failed_with` is used only to assert the exit code and the message.
     outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["nothing to repair"]);
 }
 
 #[test]
 fn row_level_security() {
+    // A superuser bypasses row-level security, so the relay needs an ordinary role, from which a policy could hide rows.
     let mut outbox = Outbox::postgres();
     let database = outbox.database.clone().unwrap();
     let role = format!("relay_{database}");
@@ -93,7 +95,8 @@ fn row_level_security() {
 
 #[test]
 fn restarted_sequence() {
-    // A poll reads up to 1,000 events, and a larger window is paged by id.
+    // A window is the rows committed between two polls. Up to 1,000 are read at once, and more are paged by id. After 5 new
+    // events the sequence is still below its old value, after 500 it has passed it, and 1,001 need paging.
     for last in [105, 600, 1_101] {
         stops_until_repaired(Outbox::postgres(), &format!("{RESTART}; {}", insert(101, last)), last, "outbox_id_seq");
     }
@@ -130,6 +133,7 @@ fn sequence_restarted_behind_a_backlog_keeps_order() {
 
 #[test]
 fn sequence_cache() {
+    // With a cache, each session draws from its own range, so ids no longer follow the order of the writes.
     let change = format!("ALTER SEQUENCE postbox.outbox_id_seq CACHE 50; {}", insert(101, 110));
     stops_until_repaired(Outbox::postgres(), &change, 110, "CACHE 50");
 }
@@ -154,11 +158,13 @@ fn explicit_low_id_in_a_large_window() {
 fn explicit_id_never_overwrites_a_held_event() {
     // A repair fences the running relay, which then waits for its lease to expire.
     let outbox = Outbox::postgres().with_short_lease();
+    // No route matches, so each event becomes dead and gets a row in `held`.
     outbox.configure("[stream.main]\nroutes = [{ event_type = \"none\", topic = \"t\" }]\n");
     let relay = outbox.folder.leading_relay();
     outbox.sql(&insert_with("bin", "0", 1));
     outbox.wait_for("dead", 1);
 
+    // The second event reuses the first one's id, in another partition.
     outbox.sql(&insert_with("id, bin", "1, 1", 2));
     relay.stderr.wait_for("postbox repair");
     outbox.folder.ok(&["repair", "--yes"]);
@@ -183,6 +189,8 @@ fn added_partitions() {
     outbox.sql("CREATE TABLE postbox.rest PARTITION OF postbox.outbox DEFAULT");
     relay_after_100(&outbox).stop();
 
+    // The relay derives the generation, the current ring of six partitions, from the number of partitions. One extra
+    // partition was harmless, but five look like a further generation.
     for bin in 6..10 {
         outbox.sql(&format!("CREATE TABLE postbox.mine_{bin} PARTITION OF postbox.outbox FOR VALUES IN ({bin})"));
     }
@@ -192,6 +200,7 @@ fn added_partitions() {
 /// Version 1 has no write guard, so the rows are committed, and the repair has to find them.
 #[test]
 fn changed_defaults_on_version_1() {
+    // The relay would read neither row: the cursor is past transaction 5, and no cursor reads bin -1, `outbox_kept`.
     for default in ["txid SET DEFAULT '5'", "bin SET DEFAULT -1"] {
         let (folder, database) = fresh();
         install_version_1(&database);
@@ -210,6 +219,7 @@ fn unreadable_rows_are_rejected_when_written() {
         assert!(format!("{:#}", written.unwrap_err()).contains("would never be published"), "{column} = {value}");
     };
 
+    // The txids are in the past and in the future, no cursor reads bin -1, and ids start at 1.
     for (column, value) in
         [("txid", "'5'"), ("txid", "'900000000'"), ("bin", "-1"), ("id", "0"), ("txid, bin", "'5', -1")]
     {
@@ -241,6 +251,7 @@ fn check_reports_what_repair_restores() {
     ] {
         outbox.sql(change);
         outbox.check_reports(&[cause, "postbox repair"]);
+        // This runs what the hints of `postbox check` say, until the check passes.
         crate::support::hints::follow_hints(&outbox.folder, |sql| outbox.sql(sql));
 
         let event_id = outbox.publish("after");

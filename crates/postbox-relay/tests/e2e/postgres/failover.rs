@@ -83,6 +83,9 @@ fn promoting_a_lagging_standby_skips_no_event() {
     until("replication has stopped", || {
         pair.primary.execute("postgres", streaming).unwrap()[0][0].as_deref() == Some("0")
     });
+
+    // A sequence logs 32 values in advance, so the promoted standby skips that many ids. The primary must use more than 32
+    // for any id to be assigned twice.
     let unreplicated: Vec<String> = (2..50).map(|n| pair.publish(n)).collect();
     pair.wait_until_published(unreplicated.last().unwrap());
 
@@ -92,7 +95,7 @@ fn promoting_a_lagging_standby_skips_no_event() {
         pair.wait_until_published(id);
     }
 
-    let newest = "SELECT max(id) < 100 FROM postbox.outbox"; // a sequence logs 32 values in advance
+    let newest = "SELECT max(id) < 100 FROM postbox.outbox";
     assert_eq!(pair.standby.execute(&pair.database, newest).unwrap()[0][0].as_deref(), Some("t"));
     let stdout = pair.relay.stdout.clone();
     pair.relay.stop();

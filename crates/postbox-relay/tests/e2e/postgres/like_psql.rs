@@ -9,6 +9,9 @@ const HBA: &str = "local all all trust\nhost all postgres all trust\nhost all an
                    hostssl all tls all trust\nhostssl all client all cert\n";
 
 /// The recipes of PostgreSQL's manual. OpenSSL 3.0 creates X.509 version 1 from a request without extensions.
+///
+/// `other` is an unrelated authority with the same name as `ca`. `open` is a password file that clients must ignore, because
+/// everyone can read it. The password files have ann's password only for the database `shop`.
 const FILES: &str = r"set -e; umask 077
     new='openssl req -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes'
     for name in ca other; do $new -x509 -subj /CN=ca -keyout $name.key -out $name.crt; done
@@ -66,6 +69,7 @@ impl Server {
         text.replace("SOCKET", socket.to_str().unwrap()).replace("FILES", self.files.path().to_str().unwrap())
     }
 
+    /// Also asserts that the output never shows ann's password.
     fn assert_postbox(&self, (url, variables, expected): Case<'_>) {
         let variables = self.expand(variables);
         std::fs::write(self.files.file("postbox.toml"), format!("source.url = {:?}", self.expand(url))).unwrap();
@@ -81,6 +85,7 @@ impl Server {
     fn compare(&self, cases: &[Case<'_>]) {
         for &(url, variables, expected) in cases {
             let mut psql = Command::new(PgVersion::installed().programs().unwrap().join("psql"));
+            // The flags skip `.psqlrc`, print the bare value, and forbid a password prompt.
             psql.args(["-XAtw", "-c", "SELECT user || '@' || current_database()", &self.expand(url)]);
             let output = self.run(psql, &self.expand(variables));
             let login = (!output.contains("psql: error")).then(|| output.lines().next().unwrap());
@@ -97,6 +102,7 @@ fn options_and_variables_mean_what_they_mean_to_psql() {
     let ann = "postgres://ann@localhost/shop";
     let no_password = Err("requires a password");
 
+    // The connection string wins over the service file, that over the variables, and `PGPASSWORD` over a password file.
     server.compare(&[
         ("postgres://", "PGHOST=localhost PGUSER=ann PGPASSWORD=p:w@ PGDATABASE=shop", Ok("ann@shop")),
         ("postgres://postgres@localhost/postgres", "PGHOST=/nowhere PGUSER=ann PGDATABASE=x", Ok("postgres@postgres")),
@@ -133,6 +139,8 @@ fn options_and_variables_mean_what_they_mean_to_psql() {
     ] {
         server.assert_postbox((url, "", Ok(login)));
     }
+
+    // In JDBC, `ssl=true` also verifies the certificate, which fails without `sslrootcert`.
     server.assert_postbox(("jdbc:postgresql://localhost/shop?user=tls&ssl=true", "", Err("certificate")));
 }
 
@@ -141,9 +149,12 @@ fn a_self_signed_certificate_works_as_with_psql() {
     let tls = "postgres://tls@localhost/shop";
     Server::start("self", &[]).compare(&[
         (tls, "PGSSLMODE=verify-full PGSSLROOTCERT=self.crt", Ok("tls@shop")),
+        // With a root certificate, `require` verifies the issuer as `verify-ca` does.
         (tls, "PGSSLMODE=require PGSSLROOTCERT=other.crt", Err("certificate")),
+        // The certificate names `localhost`, and only `verify-full` compares that with the host.
         ("host=127.0.0.1 user=tls dbname=shop sslmode=verify-ca sslrootcert=self.crt", "", Ok("tls@shop")),
         ("host=127.0.0.1 user=tls dbname=shop sslmode=verify-full sslrootcert=self.crt", "", Err("certificate")),
+        // A Unix socket ignores `sslmode`.
         ("host=SOCKET user=tls dbname=shop sslmode=require", "", Ok("tls@shop")),
         (
             "postgres://client@localhost/shop?sslmode=require&sslcert=client.crt&sslkey=client.key",
@@ -176,7 +187,7 @@ fn a_version_1_certificate_works_as_with_psql() {
     ]);
 }
 
-/// The listener accepts the connection and never answers.
+/// The default is 10 seconds. The listener accepts the connection and never answers.
 #[test]
 fn connect_timeout_can_exceed_the_default() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

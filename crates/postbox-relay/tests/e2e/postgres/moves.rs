@@ -1,5 +1,6 @@
 //! Moves an outbox to another server, with pg_upgrade or logical replication. Relays refuse the moved outbox until
-//! `postbox rebase` has run. After that, no event is lost, duplicated or reordered.
+//! `postbox rebase` has run, because their cursors rely on the old server's transaction ids. After the rebase, no event is
+//! lost, duplicated or reordered.
 //!
 //! Held events are those that cannot be published yet: here, the dead (permanently failed), waiting and delayed ones.
 //! `Writer` keeps publishing in the background. `refused` asserts that a relay exits with 1 and prints the given words.
@@ -49,6 +50,7 @@ impl Events {
         }
 
         relay.stop();
+        // Aggregate 1 already has a published event, and aggregate 4 is new. Neither has a held one.
         let pending = (0..6).map(|n| publish(folder, ["1", "4"][n % 2], "order.moved")).collect();
         Events { published, dead, waiting, delayed, pending }
     }
@@ -100,9 +102,11 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
     server.upgrade().unwrap();
     refused(&folder, &["pg_upgrade", "postbox rebase"]);
     let check = folder.run(&["check"]);
+    // Exit code 3 means that the command ran and found a problem.
     assert!(check.code == Some(3) && check.stdout.contains("postbox rebase"), "{check:?}");
 
     let moved = events.pending.len();
+    // The rebase succeeds. `failed_with` only asserts the exit code and the words on stderr.
     folder.run(&["rebase", "--yes"]).failed_with(0, &[&format!("{moved} events were pending")]);
     folder.ok(&["check"]);
     events.assert_delivery_resumes(&folder);
@@ -140,6 +144,7 @@ fn an_outbox_moves_by_logical_replication() {
     let new_folder = Folder::with_config(BLOCKING).env("DATABASE_URL", &new_url);
     folder.ok(&["migrate"]);
 
+    // Logical replication copies only rows, so the new server needs the empty tables first.
     let bin = PgVersion::installed().programs().unwrap().display().to_string();
     let copy =
         format!("{bin}/pg_dump --schema-only '{old_url}' | {bin}/psql -q -v ON_ERROR_STOP=1 -o /dev/null '{new_url}'");
@@ -171,6 +176,7 @@ fn an_outbox_moves_by_logical_replication() {
 
     on_new("DROP SUBSCRIPTION move");
     refused(&new_folder, &["logical copy", "postbox rebase"]);
+    // Replication does not copy sequences, so new row ids collide with copied ones until the rebase sets them.
     new_folder.run(&["publish", "order", "1", "order.early", "1"]).failed_with(1, &["duplicate key"]);
 
     let moved = events.pending.len();

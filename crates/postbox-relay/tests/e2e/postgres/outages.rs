@@ -4,6 +4,8 @@
 //! `Writer` keeps publishing in the background, and its `fails(text)` waits for an error that contains the text. `not_ready`
 //! waits until `/readyz` has the given reason and words, and the log, `status`, `check` and the dashboard agree. An event is
 //! settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be published yet.
+//!
+//! A test with `full_tier` in its name is slow, and runs only with `cargo x test --full`.
 
 use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::support::harness::{Folder, until};
@@ -46,8 +48,10 @@ fn recovers_from_a_full_disk_full_tier() {
     // Without space for its WAL, the server exits and cannot restart.
     server.execute(database(&url), FILL_DISK).unwrap();
     until("the server is gone", || {
+        // Each call writes a commit record and starts a new WAL segment, until none is left.
         server.execute(database(&url), "SELECT pg_switch_wal(), pg_current_xact_id()").is_err()
     });
+    // The empty text matches any error.
     writer.fails("");
     not_ready(&relay, "database", &[&server.port().to_string()]);
 
@@ -68,6 +72,7 @@ fn a_failing_settle_causes_no_resend_loop() {
 
     let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
+    // After five logged failures, the event must still have been sent only once.
     relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("not now")).count() > 4);
     assert_eq!(relay.stdout.all().len(), 1, "{}", relay.stdout.text());
 
@@ -148,8 +153,10 @@ fn a_running_relay_needs_no_new_connection() {
     let relay = folder.leading_relay();
 
     let is_relay = format!("usename = 'relay_{database}'");
+    // The limit refuses new connections, and leaves the existing ones open.
     execute(&database, &format!("ALTER ROLE relay_{database} CONNECTION LIMIT 1"));
     let open = format!("SELECT count(*) FROM pg_stat_activity WHERE {is_relay}");
+    // A relay with one shard keeps three connections. The additional ones of its startup must close first.
     until("three connections are left", || execute(&database, &open)[0][0].as_deref() == Some("3"));
     folder.run(&["status"]).failed_with(1, &["too many connections", "CONNECTION LIMIT"]);
 
@@ -171,6 +178,7 @@ fn check_compares_the_connections_with_the_roles_limit() {
     execute(&database, &format!("ALTER ROLE relay_{database} CONNECTION LIMIT 9"));
 
     let report = folder.ok(&["check"]).stdout;
+    // The relay keeps one connection, plus two per shard. At times, it needs one more each for status and for retention.
     assert!(report.contains("keep 3 open and at times need 5; the CONNECTION LIMIT of the role allows 9"));
 
     let report = folder.env("POSTBOX__STREAM__MAIN__SHARDS", "4").run(&["check"]);
@@ -211,11 +219,13 @@ fn backs_off_at_max_connections_full_tier() {
     let writer = Writer::begin(server.port(), &database); // a superuser, who can use the reserved connections
     writer.wait_for_commits();
 
+    // PostgreSQL reserves three of the five for superusers, which leaves too few for the relay.
     server.execute("postgres", "ALTER SYSTEM SET max_connections = 5").unwrap();
     server.restart().unwrap();
     writer.wait_for_commits();
     not_ready(&relay, "database", &["SQLSTATE 53300", "raise max_connections"]);
     let tries = relay.stderr.all().iter().filter(|line| line.contains("source unavailable")).count();
+    // The upper bound only rules out reconnecting without a backoff.
     assert!((1..60).contains(&tries), "{tries} tries");
 
     server.execute("postgres", "ALTER SYSTEM RESET max_connections").unwrap();

@@ -1,9 +1,8 @@
 //! Runs postbox against PostgreSQL servers with wrong logins, privileges, schemas and encodings. It must either fail with
 //! the cause and a hint, or wait until the problem is over.
 //!
-//! `refused` asserts that a relay exits with 1 and prints the given words. An event is settled once the relay has recorded
-//! its outcome. A dead event has failed permanently. The lease is the time-limited lock that lets one relay send, and its
-//! epoch increases with each acquisition.
+//! `refused` asserts that a relay exits with 1 and prints the given words. Exit code 2 means invalid usage, and 3 means that
+//! `postbox check` has found a problem. `leading_relay` starts a relay, and waits until it holds the lease.
 
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::lease;
@@ -26,6 +25,7 @@ fn a_consumer_database_needs_no_outbox() {
 
     let grants = folder.ok(&["migrate", "inbox", "--print", "--roles", "billing"]).stdout;
     assert!(grants.contains("ON \"postbox\".inbox TO \"billing\""), "{grants}");
+    // Without a named part, `migrate` means the outbox, which needs two roles.
     folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["a writer and a relay"]);
     folder.run(&["migrate", "nonsense"]).failed_with(2, &["outbox, inbox, queue, requests, audit"]);
 }
@@ -44,6 +44,7 @@ fn an_event_is_on_stdout_and_traced(version: PgVersion) {
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
 
+    // The number is 2^53 + 1, which would change if the relay parsed it as a float.
     let sql = "SELECT postbox.publish('order', '42', 'order.placed', '{\"n\": 9007199254740993}')";
     let id = server.execute(url.rsplit('/').next().unwrap(), sql).unwrap()[0][0].clone().unwrap();
     let line = relay.stdout.wait_for(&id);
@@ -66,6 +67,7 @@ fn an_event_is_on_stdout_and_traced(version: PgVersion) {
 #[test]
 fn an_event_with_invalid_utf8_is_dead() {
     let server = Postgres::shared(PgVersion::installed());
+    // A SQL_ASCII database stores any bytes, such as 0xe9, which is "é" in Latin-1 and invalid in UTF-8.
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'");
     let folder = Folder::new().env("DATABASE_URL", &url);
     folder.ok(&["migrate"]);
@@ -120,6 +122,7 @@ fn a_retention_mismatch_is_reported_until_migrated() {
     let (folder, _) = migrated();
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "30d");
     let check = folder.run(&["check"]);
+    // These are 30 days, and the default of 7 days.
     let words = ["source.retention is 2592000 s", "migrated with 604800 s", "hint: postbox migrate"];
     assert!(check.code == Some(3) && words.iter().all(|word| check.stdout.contains(word)), "{check:?}");
 
@@ -212,6 +215,7 @@ fn a_password_that_is_changed_in_its_file_needs_no_restart() {
 #[test]
 fn the_printed_grants_fix_missing_privileges() {
     let (folder, database) = migrated();
+    // Roles belong to the whole server, which other tests share, so their names include the database's.
     let roles = ["service", "relay"].map(|role| format!("{role}_{database}"));
     let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{0},{1}", roles[0], roles[1])]).stdout;
     execute(&database, &format!("CREATE ROLE login_{database} LOGIN"));
@@ -249,10 +253,12 @@ fn check_reports_a_read_only_database() {
 #[test]
 fn dead_events_with_extreme_timestamps_block_nothing() {
     let (folder, database) = migrated();
+    // No route matches the type `bad`, so such an event is dead without a send attempt.
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n";
     std::fs::write(folder.file("postbox.toml"), config).unwrap();
     let relay = folder.leading_relay();
 
+    // The first two are the limits of PostgreSQL's documented range.
     for time in ["294276-12-31 23:59:59.999999+00", "4713-01-01 BC", "2026-01-01"] {
         let bad = format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
@@ -316,6 +322,7 @@ fn a_hung_relay_blocks_no_vacuum_and_retains_no_wal() {
     // The loop below may kill several relays. After repeated crashes, the next one waits for the lease to expire.
     let folder = folder.env(lease::VARIABLE, "1s");
     let query_value = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    // These 60 MB exceed the socket's buffers, so the server blocks in mid-query and keeps its snapshot.
     let large = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
                  SELECT 'order', n::text, 'order.placed', to_json(repeat('x', 100000))
                  FROM generate_series(1, 600) n";
@@ -323,6 +330,7 @@ fn a_hung_relay_blocks_no_vacuum_and_retains_no_wal() {
 
     let is_server_blocked =
         || query_value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'") != "0";
+    // The signal may come too late to catch the relay inside a query. The loop then tries another relay.
     let relay = loop {
         let relay = folder.relay_unread(); // it reads until its buffer is full, and abandons the query after a second
         until("the server waits for the relay to read", is_server_blocked);
@@ -334,6 +342,7 @@ fn a_hung_relay_blocks_no_vacuum_and_retains_no_wal() {
         relay.kill();
     };
 
+    // The blocked query's snapshot would keep these rows, so the table shrinks only once that query has ended.
     execute(&database, "CREATE TABLE busy AS SELECT n FROM generate_series(1, 10000) n");
     execute(&database, "DELETE FROM busy");
     until("vacuum removes the deleted rows", || {
@@ -378,6 +387,7 @@ fn imitate_cockroachdb(mut stream: TcpStream) -> std::io::Result<()> {
 
         if head[0] == b'Q' {
             let version = b"CockroachDB CCL v25.1.0 (x86_64-pc-linux-gnu, built 2025/01/01)";
+            // One column: its name, no table, the type `text` (OID 25), a variable size, no modifier, and text format.
             let column = [&[0, 1][..], b"version\0", &[0; 6], &[0, 0, 0, 25], &[255, 255], &[255; 4], &[0, 0]].concat();
             let row = [&[0, 1][..], &(version.len() as u32).to_be_bytes(), version].concat();
             // RowDescription, DataRow, CommandComplete and ReadyForQuery.
@@ -392,6 +402,7 @@ fn message(kind: u8, body: &[u8]) -> Vec<u8> {
     [&[kind][..], &(body.len() as u32 + 4).to_be_bytes(), body].concat()
 }
 
+/// Each URL names the decoy first, and then overrides it. psql can drop the schema only if postbox chose the same server.
 #[cfg(feature = "server-tests")]
 #[test]
 fn migrate_changes_the_server_that_psql_connects_to() {

@@ -53,6 +53,7 @@ fn resharding_under_load_loses_and_reorders_nothing() {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
+    // The empty strings add no options to the stream or to its sink.
     let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
     // With a short lease, a single relay polls more often for other relays and for a reshard.
     let folder = folder.env(lease::VARIABLE, "2s");
@@ -65,6 +66,8 @@ fn resharding_under_load_loses_and_reorders_nothing() {
         let first = folder.leading_relay();
         let second = folder.relay(&[]);
 
+        // The steps cover both kinds of reshard: to a multiple of the current number (4 and 2), and to any other (3 and 1).
+        // `relays` is how many of the two relays then own a shard.
         for (shards, relays) in [(4, 2), (3, 2), (1, 1), (2, 2)] {
             let resharded = folder.ok(&["reshard", "main", &shards.to_string()]);
             assert!(resharded.stderr.contains(&format!("{shards} now")), "{}", resharded.stderr);
@@ -86,15 +89,20 @@ fn resharding_under_load_loses_and_reorders_nothing() {
     });
 
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
+    // This asserts that all events arrive, and that each aggregate's first deliveries are in order. The kill may cause
+    // duplicates.
     let repeated = reader.until_in_order(written.load(SeqCst) as usize);
     println!("{} events, {repeated} duplicates", written.load(SeqCst));
     let unpublished = "SELECT count(*) FROM postbox.outbox o, postbox.trace(o.event_id) t WHERE t.state <> 'published'";
     assert_eq!(execute(&database, unpublished)[0][0].as_deref(), Some("0"));
 }
 
+/// With a multiple, each new shard inherits one old shard's cursor. Any other number turns every pending event into a held
+/// row, so it is refused above 100,000 pending events.
 #[test]
 fn a_large_backlog_is_resharded_only_to_a_multiple() {
     let (folder, database) = migrated();
+    // The first relay creates the stream, with one shard.
     folder.leading_relay().stop();
     write(&database, 100, 1, 100_001);
 
@@ -113,7 +121,7 @@ fn a_large_backlog_is_resharded_only_to_a_multiple() {
     });
     relay.stop();
 
-    // The table `held` tracks the events that cannot be published yet.
+    // Both reshards were to a multiple, so neither has copied the backlog into `held`.
     let held = "SELECT count(*) FROM postbox.held";
     assert_eq!(execute(&database, held)[0][0].as_deref(), Some("0"));
 }

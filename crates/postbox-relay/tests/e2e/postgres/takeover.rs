@@ -2,9 +2,9 @@
 //! much longer than any wait here, so every takeover is an early one.
 //!
 //! The lease is the lock that lets one relay send, and its epoch increases with each acquisition. The send window is the
-//! short time after a renewal in which the holder may have sends in flight. `names` returns each printed event's aggregate id
-//! and payload, such as `a1`. `write(database, keys, from, to)` commits the events numbered `from..=to`, spread over `keys`
-//! aggregates.
+//! short time after a renewal in which the holder may have sends in flight. `names` returns each printed event's
+//! aggregate id and payload, such as `a1`. `write(database, keys, from, to)` commits the events numbered `from..=to`,
+//! spread over `keys` aggregates.
 
 use crate::support::harness::{Folder, Running, until};
 use crate::support::lease;
@@ -110,6 +110,7 @@ impl Shop {
 
     /// Waits until a standby has tried to acquire the lease after this call began.
     fn wait_for_attempt(&self) {
+        // The pattern matches a standby's queries of the lease: the first part for the outbox, and the second for a table.
         let begin = self.sql("SELECT clock_timestamp() + interval '500 ms'");
         let attempts = format!(
             "SELECT count(*) > 0
@@ -123,6 +124,7 @@ impl Shop {
 
 fn crash(mut relay: Running) {
     relay.signal("KILL");
+    // As in a shell, the exit code is 128 plus the signal's number.
     assert_eq!(relay.wait(), 128 + 9);
 }
 
@@ -225,6 +227,7 @@ fn the_full_wait_is_kept(source: Source, in_flight: &str) {
     let leader = shop.leader();
     let epoch = || shop.sql(&format!("SELECT epoch FROM {table}"));
     let first_epoch = epoch();
+    // A send window counts only if it belongs to the current epoch, and the server has not restarted since it was stored.
     let update_lease = |window_epoch: &str, server_started: &str, event: &str| {
         shop.sql(&format!(
             "UPDATE {table} SET window_epoch = {window_epoch}, server_started = {server_started}, {in_flight} = {event}"
@@ -260,6 +263,7 @@ fn the_full_wait_is_kept(source: Source, in_flight: &str) {
     shop.assert_explained(false, "restarted or failed over");
 
     // After repeated crashes, a relay records each event before it sends it, to find the cause. That is poison isolation.
+    // The column has the event's id and its replay number.
     update_lease("epoch", this_server, "'1/0'");
     assert_waits("a crash would be blamed on an event");
     shop.assert_explained(false, "one event at a time");
@@ -292,6 +296,7 @@ fn a_role_without_advisory_locks_still_relays() {
     let relay = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
     shop.publish(1, 1);
     assert_eq!(names(&relay, 1), "a1");
+    // A relay without the lock must store no window, or a standby would take it for disconnected.
     assert_eq!(shop.sql("SELECT count(window_epoch) FROM postbox.lease"), "0");
     shop.assert_explained(false, "pg_advisory_lock_shared");
 }
@@ -307,7 +312,7 @@ fn a_lease_without_a_takeover_column_still_relays() {
     shop.assert_explained(false, "out of date");
 }
 
-/// A pause starts a new lease term on a new connection.
+/// A pause starts a new lease term on a new connection. The standby must not mistake that reconnection for a crash.
 #[test]
 fn pausing_a_table_beside_a_standby_counts_no_crash() {
     let mut shop = Shop::new(Source::Table, "");
@@ -324,7 +329,7 @@ fn pausing_a_table_beside_a_standby_counts_no_crash() {
     assert_eq!(shop.sql("SELECT crashes FROM postbox.table_lease"), "0");
 }
 
-/// The leader's sends are queued in the Kafka client when a standby takes over, and Kafka then comes back to it.
+/// The leader's sends are queued in the Kafka client when a standby takes over. The leader can then reach Kafka again.
 #[test]
 fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     use crate::kafka::{Reader, to_topic, topic_name, write};
@@ -363,13 +368,14 @@ fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     write(&database, 1, 3, 3);
     reader.until_in_order(3);
 
-    // Whichever came first, the leader has given up its send before the standby began.
+    // The leader has given up its send before the standby began, because either its send window ended or the send failed.
     let log = leader.stderr.text();
     assert!(log.contains("cancelled a send") || log.contains("sink unavailable"), "{log}");
 
     proxied.proxy().unwrap().set(Mode::Pass);
     write(&database, 1, 4, 4);
     reader.until_in_order(4);
+    // `until_in_order` ignores duplicates. This includes them, to catch a late copy of event 2 from the old leader.
     let payloads = Vec::from_iter(reader.until(|_| true).iter().map(|arrived| arrived.payload.clone()));
     assert!(payloads.is_sorted(), "{payloads:?}");
 }

@@ -19,6 +19,7 @@ super::on_both! {
 }
 
 fn shop_with(server: Server, events: &str) -> Shop {
+    // The relay writes straight to the queue. With this setting, no worker's lease expires during a test.
     let shop = Shop::direct(server, "lease = '1h'");
     enqueue(&shop, events);
     shop
@@ -53,17 +54,20 @@ fn queued_events_survive_the_loss_of_other_tables(server: Server) {
         recover(&shop);
 
         enqueue(&shop, "a9");
+        // Afterwards, nothing can be taken, and `states`, which lists each queued event as `name:state`, is empty.
         assert_eq!([shop.apply(9), shop.take(9).events, shop.states()], ["a1 a2 a3 a4 a5 a6 a7 a8 a9", "", ""]);
     }
 }
 
 fn a_new_event_does_not_hide_a_lost_lane(server: Server) {
     let shop = shop_with(server, "b1 b2");
+    // `b1` is postponed for an hour. The repair must keep that delay, and keep `b2` behind it.
     shop.defer(shop.take(1), 3600);
     assert_eq!(shop.take(1).events, "");
 
     enqueue(&shop, "a1 a2");
     shop.sql("TRUNCATE postbox.queue_lane");
+    // This creates the row of lane `a` again, although `a1` and `a2` were queued under the lost one.
     enqueue(&shop, "a3");
     recover(&shop);
 
@@ -74,6 +78,7 @@ fn an_event_whose_lease_is_lost_is_not_applied_again(server: Server) {
     let shop = shop_with(server, "a1 a2");
     assert_eq!(shop.apply(1), "a1");
 
+    // So far, only the lease's row records that the handler of `a1` has committed.
     shop.sql("TRUNCATE postbox.queue_lease");
     recover(&shop);
 
@@ -96,6 +101,7 @@ fn an_applied_event_whose_lane_is_lost_is_not_applied_again(server: Server) {
     assert_eq!([shop.apply(1), shop.take(9).events], ["a2", ""]);
 }
 
+/// `queue_receiver` holds the last id that the queue has allocated. If the ids restarted, `a4` would sort before `a3`.
 fn a_new_receiver_row_continues_the_numbers(server: Server) {
     let shop = shop_with(server, "a1 a2 a3");
     assert_eq!(shop.apply(2), "a1 a2");
@@ -112,6 +118,7 @@ fn resolve_possibly_applied(shop: &Shop) {
     shop.events("retry", &["--error", "may already have applied"]);
 }
 
+/// A renamed table still has its rows, so the repair must not create an empty one in its place.
 fn a_renamed_queue_is_not_replaced(server: Server) {
     let shop = shop_with(server, "a1");
 
@@ -134,6 +141,7 @@ fn no_call_fails_while_mysql_replaces_the_routines() {
     std::thread::scope(|scope| {
         let migrations = scope.spawn(|| {
             for _ in 0..5 {
+                // This makes `migrate` repeat migration 6, which replaces routines. `failed_with(0, ..)` asserts success.
                 shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 6");
                 shop.folder.run(&["migrate"]).failed_with(0, &["from version 5"]);
             }
@@ -152,6 +160,7 @@ fn a_replaced_mysql_routine_keeps_its_grants() {
     shop.sql(&format!("CREATE USER {user}; GRANT EXECUTE ON PROCEDURE postbox.queue_sweep TO {user}"));
     let granted = shop.sql(&format!("SHOW GRANTS FOR {user}"));
 
+    // This repeats migration 6, which replaces `queue_sweep`. MySQL deletes the grants of a routine that is dropped.
     shop.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 6");
     shop.folder.run(&["migrate"]).failed_with(0, &["from version 5"]);
 

@@ -28,6 +28,7 @@ impl Shop {
         // The worker has a concurrency of 4, and asks for up to `max` leases of one event each.
         let rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', '{name}', 4, '{held}', {max}, 1)"));
         if self.server == Server::MySql {
+            // MySQL returns rows that begin with the lease, while PostgreSQL returns one JSON array.
             return rows.into_iter().map(|mut row| row.remove(0)).collect();
         }
 
@@ -35,7 +36,7 @@ impl Shop {
         events.iter().map(|event| event["lease"].as_str().unwrap().into()).collect()
     }
 
-    /// Ends the next event's lease with this outcome.
+    /// Ends the next event's lease with this outcome, and no delay. `unhandled` means that no handler takes its type.
     pub(super) fn end_next(&self, worker: &str, outcome: &str) {
         let lease = self.dispatch(worker, &json!({}), 1).remove(0);
         self.sql(&format!("CALL postbox.end_lease('{lease}', '{outcome}', 'a reason', 0)"));
@@ -60,6 +61,8 @@ fn unlisted_types_are_ignored_and_counted_once(server: Server) {
     shop.folder.ok(&["events", "replay", "--stream", "main", "--since", "1h", "--yes"]);
     until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(4));
 
+    // `a2` and `A1` are ignored, because types are case-sensitive. `a1` is listed, so it waits for a worker that has a
+    // handler, and does not count as a failure.
     shop.end_next("old", "unhandled");
     let status = shop.status();
     assert_eq!([&status["ignored"], &status["unhandled"], &status["failures"]], [2, 1, 0]);
@@ -82,6 +85,7 @@ fn sequence_order_passes_over_unlisted_types(server: Server) {
     let _relay = shop.folder.relay(&[]);
     shop.deliver("a2 a1");
 
+    // The unlisted `a1` is queued because `a2` waits for its number. It is ignored once a worker reports it as unhandled.
     shop.end_next("worker", "unhandled");
     assert_eq!(shop.apply(1), "a2");
     assert_eq!(shop.status()["ignored"], 1);
@@ -108,6 +112,7 @@ fn both_protocols_share_an_aggregate_in_order(server: Server) {
     shop.deliver("a1 a2 a3");
     assert_eq!(shop.apply(1), "a1");
 
+    // While `dispatch` has leased `a2`, `take` must get no event of that aggregate.
     let lease = shop.dispatch("new", &json!({}), 9).remove(0);
     assert_eq!(shop.take(1).events, "");
 
@@ -138,6 +143,7 @@ fn a_hung_worker_and_no_worker_look_different(server: Server) {
     assert!(running["duration_s"].as_f64() >= Some(120.0));
 
     let text = shop.folder.ok(&["status"]).stdout;
+    // One handler is running, and the worker's concurrency is 4.
     assert!(text.contains("has been running for") && text.contains("1 of 4"), "{text}");
 
     shop.pass_a_minute();
@@ -149,6 +155,7 @@ fn an_old_lease_from_take_is_no_live_worker(server: Server) {
     let shop = Shop::direct(server, "");
     let _relay = shop.folder.relay(&[]);
     shop.deliver("a1");
+    // `next` leases the event with `take`, which registers no worker. A recent lease counts as a sign of life.
     shop.next(1);
     assert_eq!(shop.status()["lacks_worker"], false);
 
@@ -169,6 +176,7 @@ fn a_live_workers_lease_is_not_locked_by_others() {
     shop.sql("UPDATE postbox.queue_lease SET expires_at = now()");
 
     shop.dispatch("other", &json!({}), 0);
+    // A row lock would have left its transaction's id in `xmax`.
     assert_eq!(shop.sql("SELECT xmax FROM postbox.queue_lease"), [["0"]]);
 }
 
@@ -181,6 +189,7 @@ fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let (old, connection) = runtime.block_on(tokio_postgres::connect(&shop.url, tokio_postgres::NoTls)).unwrap();
     runtime.spawn(connection);
+    // While this transaction is open, PostgreSQL must keep the rows that are deleted below. `postbox check` names it.
     runtime.block_on(old.batch_execute("BEGIN; SELECT pg_current_xact_id()")).unwrap();
     let pid: i32 = runtime.block_on(old.query_one("SELECT pg_backend_pid()", &[])).unwrap().get(0);
 

@@ -23,12 +23,13 @@ fn enqueue(shop: &Shop, events: &str) {
 fn an_erased_aggregate_accepts_new_events(server: Server) {
     let shop = Shop::direct(server, "retry.attempts_max = 1");
     enqueue(&shop, "a1 a2");
-    // `a1` uses up its only attempt, so `a2` is stuck behind it.
+    // `a1` uses up its only attempt, with the error text `SECRET`, so `a2` is stuck behind it.
     shop.fail(shop.next(1), "SECRET");
     enqueue(&shop, "b1");
 
     // Asserts that the command refuses unapplied events, erases them with `--discard`, and logs the erasure.
     erase_unpublished(&shop.folder, "order/a");
+    // `states` lists every event that the queue still stores.
     assert_eq!(shop.states(), "b1:pending");
 
     enqueue(&shop, "a3");
@@ -39,6 +40,7 @@ fn an_erased_aggregate_accepts_new_events(server: Server) {
 }
 
 fn a_leased_event_is_reported(server: Server) {
+    // The worker's lease must not expire while the command runs.
     let shop = Shop::direct(server, "lease = '1h'");
     enqueue(&shop, "a1");
 

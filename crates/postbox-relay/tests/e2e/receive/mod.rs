@@ -79,8 +79,9 @@ struct Shop {
     server: Server,
     database: String,
     url: String,
+    /// The SQL routines with which the test leases events, as a worker would: `take`, `dispatch`, or both in turn.
     protocol: Protocol,
-    /// Whether the latest lease came from `dispatch`.
+    /// Whether the latest lease came from `dispatch`. `Protocol::Mixed` then uses `take` next.
     has_dispatched_last: AtomicBool,
 }
 

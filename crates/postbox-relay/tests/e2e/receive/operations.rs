@@ -3,7 +3,8 @@
 //!
 //! `Shop::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a2` names an event of the
 //! aggregate `a`. The test acts as the worker: `take(n)` leases up to n events, and `apply(n)` completes n and returns
-//! their names.
+//! their names. `deliver` publishes events and waits until they are in the queue. `end_next(worker, outcome)` leases the
+//! next event and ends its lease with that outcome. With `lease = '1h'`, no lease expires during a test.
 
 use super::{Server, Shop};
 use crate::dashboard::{assert_documented, browser, tokens};
@@ -47,9 +48,11 @@ fn trace_shows_one_timeline(server: Server) {
     shop.apply(1);
     assert_eq!(steps(), "written, published, received, applied");
 
+    // The next `take` removes the completed event from the queue, which must not change its timeline.
     shop.take(1);
     assert_eq!(steps(), "written, published, received, applied");
 
+    // The first trace is that of the stream, and the second that of the consumer.
     let traces = shop.folder.json(&["trace", id.trim(), "--json"]);
     assert!(traces[1]["applied_at"].as_str() >= traces[1]["received_at"].as_str(), "{traces}");
     assert!(shop.status()["last_applied_s"].is_number());
@@ -57,6 +60,7 @@ fn trace_shows_one_timeline(server: Server) {
 
 fn a_paused_consumer_receives_but_applies_nothing(server: Server) {
     let shop = Shop::direct(server, "lease = '1h'");
+    // Without a name, the command cannot choose between the stream and the consumer, and lists both.
     shop.folder.run(&["pause"]).failed_with(2, &["main, billing"]);
     shop.folder.ok(&["pause", "billing", "--why", "a release"]);
 
@@ -75,9 +79,11 @@ fn metrics_and_the_dashboard_show_a_dead_event() {
     let relay = shop.folder.relay(&[]);
     shop.deliver("a1 a2");
     shop.fail(shop.take(1), "no such customer");
+    // The next `take` records the failure: `a1` has used its only attempt and is dead, and `a2` waits behind it.
     shop.take(1);
     relay.stop();
 
+    // A new relay polls the status soon after it starts, so the test need not wait for a whole interval.
     let relay = shop.folder.relay(&[]);
     let value = |name: &str| {
         metrics(&address(&relay)).get(&format!("postbox_consumer_{name}{{consumer=\"billing\"}}")).copied()
@@ -113,9 +119,11 @@ fn a_consumers_page_in_chromium_full_tier() {
         shop.end_next(browser::MARKUP, "dead");
     }
 
+    // The dashboard groups dead events by their error, so this makes two groups.
     shop.sql("UPDATE postbox.queue SET error = 'another bug' WHERE event_type = 'b1'");
 
     shop.deliver("c1");
+    // The worker takes one lease, and then reports that its handler has been running for two minutes.
     let lease = shop.dispatch(browser::MARKUP, &json!({}), 1).remove(0);
     shop.dispatch(browser::MARKUP, &json!({ lease: 120_000 }), 0);
     shop.sql("UPDATE postbox.queue_worker SET seen_at = now() + interval '1 hour'"); // stands in for further heartbeats
@@ -144,6 +152,7 @@ fn dead_events_and_a_missing_worker_alert_pagerduty_full_tier() {
     let shop = Shop::direct(Server::Postgres, &format!("lease = '1h'\n{notify}"));
     let _relay = shop.folder.leading_relay();
     shop.deliver("a1 b1");
+    // `a1` dies. A minute later, `b1` exceeds `lag_max` and the worker counts as missing.
     shop.end_next("worker", "dead");
     shop.pass_a_minute();
     until("three incidents are open", || latest_actions_are("trigger"));
@@ -181,6 +190,7 @@ fn two_consumers_share_postgres_with_least_privileges() {
     for aggregate in ["order", "user"] {
         folder.ok(&["publish", aggregate, "1", "changed", "{}"]);
     }
+    // The status lists the stream, `audit` and then `billing`, which gets both events.
     until("both have arrived", || folder.json(&["status", "--json"])[2]["pending"] == 2);
 
     let take = |consumer: &str| {
@@ -191,6 +201,7 @@ fn two_consumers_share_postgres_with_least_privileges() {
     execute(&database, &format!("SET ROLE {role}; SELECT postbox.complete('{lease}')"));
     assert!(take("audit").is_empty());
 
+    // The role must also be able to run the function behind `dispatch`. The lease's id only serves as a worker's UUID here.
     execute(
         &database,
         &format!("SET ROLE {role}; SELECT postbox.queue_dispatch('audit', '{lease}', 'a', 1, '{{}}', 1, 1)"),
@@ -217,6 +228,7 @@ fn a_consumers_database_needs_no_outbox() {
     assert!(!printed.contains("hunter2") && !printed.contains("[stream"), "{printed}");
 
     folder.run(&["publish", "order", "1", "placed", "{}"]).failed_with(2, &["no outbox"]);
+    // The exit code 3 means that the command ran and found nothing, while 2 means invalid use.
     folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
     receiver.stop();
 }
@@ -240,10 +252,13 @@ fn mistakes_in_the_configuration_are_explained() {
         (&format!("{with_url}event_types = []"), "by its full name"),
         (&format!("{with_url}event_types = ['order.*']"), "by its full name"),
         (&format!("{with_url}event_types = ['order.paid ']"), "by its full name"),
+        // A type may contain a comma, so this text could be one type or two.
         (&format!("{with_url}event_types = 'Shop.Placed, Shop'"), "event_types"),
         (&format!("{with_url}source = 'other'"), "no table [sources.other]"),
         (&format!("{with_url}fields.event_id = 'topic'"), "every message would be a duplicate"),
+        // `audit` joins the consumer group of `billing`, so the broker would divide the messages between them.
         (&format!("{with_url}{}group = 'billing'", with_url.replace("billing", "audit")), "only a part of order"),
+        // The consumer is valid, but the default database is SQLite.
         (&with_url, "needs PostgreSQL, MySQL or MariaDB"),
     ] {
         Folder::with_config(config).run(&["receive"]).failed_with(2, &[words]);

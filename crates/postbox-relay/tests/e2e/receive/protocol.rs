@@ -13,7 +13,8 @@ pub(super) enum Protocol {
     Take,
     /// `dispatch`, then `begin_lease` and `finish_lease`, or `end_lease`.
     Dispatch,
-    /// The two take turns, so that each closes the other's leases.
+    /// The two take turns, so that each closes the other's leases. Ending a lease only marks it, and a later `take` or
+    /// `dispatch` closes it by applying the outcome to its events.
     Mixed,
 }
 
@@ -73,6 +74,7 @@ impl Shop {
         // The worker has a concurrency of 1 and no leases yet. It asks for one lease of up to `max` events.
         let mut rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 1, {max})"));
 
+        // PostgreSQL returns the events as one JSON array, while MySQL returns a row for each.
         if self.server == Server::Postgres {
             let events: Vec<Value> = serde_json::from_str(&rows[0][0]).unwrap();
             let row =
@@ -85,6 +87,7 @@ impl Shop {
     /// Each row starts with the lease's id, the event's id and the event's type.
     fn lease_of(&self, rows: &[Vec<String>], is_dispatched: bool) -> Lease {
         let Some(first) = rows.first() else { return Lease::default() };
+        // Only a call that leases events counts, so that empty polls do not disturb the alternation of `Mixed`.
         self.has_dispatched_last.store(is_dispatched, Relaxed);
 
         let events = Vec::from_iter(rows.iter().map(|row| &*row[2])).join(" ");
@@ -130,12 +133,13 @@ impl Shop {
         lease.events
     }
 
+    /// `seconds` is the delay for the outcome `deferred`.
     pub(super) fn end_lease(&self, lease: Lease, outcome: &str, reason: &str, seconds: u32) -> String {
         self.sql(&format!("CALL postbox.end_lease('{}', '{outcome}', '{reason}', {seconds})", lease.id));
         lease.events
     }
 
-    /// Makes every lease a day older.
+    /// Moves the expiry of every lease back by a day, so that a test need not wait for it.
     pub(super) fn age_leases(&self) {
         self.sql("UPDATE postbox.queue_lease SET expires_at = expires_at - INTERVAL '1' DAY");
     }

@@ -25,6 +25,8 @@ fn early_events_are_not_overtaken_when_sequence_order_ends(server: Server) {
     shop.deliver("a3 a2");
     relay.stop();
 
+    // Without sequence order, `a4` would pass the two events that wait for `a1`. So the relay refuses to store it until
+    // the retry below has released them.
     shop.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
     shop.publish("a4");
     let relay = shop.folder.relay(&[]);
@@ -39,6 +41,7 @@ fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
     let relay = shop.folder.relay(&[]);
     shop.deliver("a1");
     relay.stop();
+    // Imitates an event that has waited in the queue for longer than the inbox keeps its id.
     shop.sql("UPDATE postbox.queue SET received_at = '2020-01-01'; DELETE FROM postbox.inbox");
 
     shop.folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
@@ -63,12 +66,14 @@ fn thousands_of_early_events_are_released_in_order(server: Server) {
     shop.deliver("a1");
     until("those before the gap are released", || numbers("new").len() == 10_000);
 
+    // The retry gives up waiting for 10,001. `new` is the table's name for pending, and the first such event is `a1`.
     shop.events("retry", &["--state", "early"]);
     assert_eq!(numbers("new")[1..], later);
 }
 
 fn misuse_is_refused(server: Server) {
     let shop = Shop::direct(server, POLICY);
+    // The UPDATE stands for any earlier write. The last assertion shows that it was not committed: the lease is still 1 h.
     let in_transaction =
         format!("BEGIN; UPDATE postbox.queue_consumer SET lease_ms = 7; {}", shop.take_sql("'billing', 1"));
 

@@ -1,5 +1,8 @@
 //! Tests how the routines `dispatch_leases` and `fail_lease` handle what a worker reports: completed leases, running
 //! leases and failures.
+//!
+//! `Shop` is the fixture with the consumer `billing`. An event such as `a2` has that name as its type, and belongs to the
+//! aggregate `a`. `fail_lease` only marks a lease. The next dispatch sweeps it, which applies the outcome to its events.
 
 use super::protocol::Lease;
 use super::{Protocol, Server, Shop};
@@ -27,12 +30,15 @@ fn shop_with(server: Server, events: &str) -> Shop {
 
 impl Shop {
     /// Calls `dispatch_leases` for the worker with this name. Returns its new leases, and the routine's status object.
+    /// `held` maps each lease that the worker still has to the milliseconds for which it has run.
     fn report(&self, name: &str, held: &Value, report: &Value) -> (Vec<String>, Value) {
+        // The same name always gives the same UUID. The worker has a concurrency of 4, and asks for 4 leases of 1 event.
         let worker = postbox::to_event_id(name).unwrap();
         let arguments = format!("'billing', '{worker}', '{name}', 4, '{held}', 4, 1, '{report}'");
         let rows = self.sql(&format!("CALL postbox.dispatch_leases({arguments})"));
         let status = rows[0].last().unwrap().parse().unwrap();
 
+        // MySQL returns the status in an extra first row. PostgreSQL returns one row, with the events as a JSON array.
         if self.server == Server::MySql {
             return (rows[1..].iter().map(|row| row[0].clone()).collect(), status);
         }
@@ -47,6 +53,8 @@ impl Shop {
     }
 }
 
+/// `code` is the error's SQLSTATE, and 0 stands for no MySQL error number. Only the kind `later` uses the delay of `1e12`
+/// seconds, which the routine must cap at 30 days.
 fn fail_sql(lease: &Lease, kind: &str, code: &str) -> String {
     format!("CALL postbox.fail_lease('{}', '{kind}', '{code}', 0, 'a reason', 1e12)", lease.id)
 }
@@ -59,6 +67,7 @@ fn a_completion_frees_its_aggregate_in_the_same_call(server: Server) {
         leases
     };
 
+    // The worker leases `a1` and `b1`. Another worker cannot complete those leases.
     let first = complete("worker", &[]);
     complete("stranger", &first);
     assert_eq!(shop.states(), "a1:pending a2:pending b1:pending");
@@ -66,6 +75,7 @@ fn a_completion_frees_its_aggregate_in_the_same_call(server: Server) {
     let second = complete("worker", &first);
     assert_eq!(shop.states(), "a2:pending");
 
+    // Reporting the first leases again is harmless.
     complete("worker", &[first, second].concat());
     assert_eq!(shop.states(), "");
 }
@@ -75,6 +85,8 @@ fn only_a_lease_without_its_transaction_or_its_row_is_lost(server: Server) {
     let (leases, _) = shop.report("worker", &json!({}), &json!({}));
     let closed = uuid::Uuid::now_v7().to_string();
 
+    // The first lease is lost, because it is reported with a transaction that does not exist. The second needs only its
+    // row, which `closed` lacks. `lease_ms` is the hour less the 900 ms by which the stored heartbeat may lag.
     let held = json!({ &leases[0]: 2_000, &leases[1]: 2_000 });
     let report = json!({ "with_transaction": [leases[0]], "without_transaction": [leases[1], closed] });
     let (_, status) = shop.report("worker", &held, &report);
@@ -84,6 +96,9 @@ fn only_a_lease_without_its_transaction_or_its_row_is_lost(server: Server) {
 fn the_kind_and_the_code_decide_the_outcome(server: Server) {
     let shop = shop_with(server, "a1 b1 c1 d1 e1 f1 g1 h1 i1 j1");
 
+    // The code overrides the kind: PB014 says that the handler ended its transaction, and the serialization failure 40001
+    // is retried without using an attempt. Three kinds ignore the code: `not_begun` (no handler ran), `ended`, and
+    // `external` (the handler had no transaction, so nothing was rolled back). Other codes, such as 23505, have no effect.
     for (kind, code, outcome) in [
         ("not_begun", "PB014", "deferred"),
         ("ended", "40001", "ended"),
@@ -105,7 +120,10 @@ fn the_kind_and_the_code_decide_the_outcome(server: Server) {
 fn is_dead_agrees_with_the_stored_state(server: Server) {
     let shop = shop_with(server, "a1 a2");
 
-    // The second attempt is the last. The final case deletes `a1`, because its type is not listed.
+    // The second attempt is the last. In a batch of two, the culprit is unknown, so nothing dies unless the handler ended
+    // its transaction. `later`, `not_begun` and the first `stale` (a failed optimistic lock) use no attempt.
+    // `unhandled` counts as a failure only if the consumer lists no types. Otherwise, an event of a listed type is retried,
+    // and any other is deleted. That happens to `a1` in the final case, which must therefore stay last.
     for (kind, attempt, batch, event_types, dies) in [
         ("error", 1, 1, "NULL", false),
         ("error", 2, 1, "NULL", true),
@@ -154,12 +172,14 @@ fn an_optimistic_lock_has_five_free_retries_in_each_attempt(server: Server) {
         }
     }
 
+    // Every sixth delivery uses one of the two attempts. `take` then sweeps the last lease, and finds nothing due.
     assert_eq!(failed, [6, 12]);
     assert_eq!([shop.take(1).events, shop.states()], ["", "a1:dead"]);
 }
 
 fn a_lasting_conflict_is_reported_but_uses_no_attempt(server: Server) {
     let shop = shop_with(server, "a1");
+    // Every 50th conflict returns a note for the worker to log.
     shop.sql("UPDATE postbox.queue SET conflicts = 49");
 
     assert_eq!(shop.fail_next("error", "40001")[..2], ["deferred", "the event has had 50 conflicts"]);
@@ -172,6 +192,7 @@ fn a_failure_names_the_servers_timeout(server: Server) {
     assert!(!shop.fail_next("error", "").concat().contains("timeout"));
 
     let lease = shop.next(1);
+    // PostgreSQL recognizes its timeout by the code 25P03, and MySQL by the lease's age.
     shop.sql("UPDATE postbox.queue_lease SET taken_at = taken_at - INTERVAL '1' DAY");
     shop.sql(&fail_sql(&lease, "error", "25P03"));
     shop.take(1);

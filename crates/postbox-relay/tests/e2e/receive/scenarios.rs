@@ -56,6 +56,7 @@ fn run(server: Server, keys: &str, scenario: fn(&Shop)) {
 
         scenario(&shop);
 
+        // `postbox check` would suggest a repair if the scenario had left the queue's tables inconsistent.
         let report = shop.folder.run(&["check"]).stdout;
         assert!(report.contains("the queue is installed") && !report.contains("postbox repair"), "{report}");
     }
@@ -75,6 +76,7 @@ fn an_aggregate_is_leased_once_and_others_pass_it(shop: &Shop) {
     assert_eq!(shop.complete(shop.take(10)), "b1");
     assert_eq!(shop.take(10).events, "");
 
+    // A rollback leaves the lease usable. Applied events stay in the table until the next request for a lease removes them.
     shop.sql(&format!("BEGIN; {}; ROLLBACK", shop.complete_sql(&first)));
     assert_eq!(shop.complete(first), "a1 a2");
     assert_eq!(shop.states(), "a1:applied a2:applied a3:pending a4:pending");
@@ -131,6 +133,7 @@ fn a_skipped_event_returns_at_the_end_of_its_aggregate(shop: &Shop) {
 fn deferring_uses_no_attempt(shop: &Shop) {
     shop.deliver("a1 a2");
 
+    // The last argument is the delay in seconds. Three deferrals would exceed `attempts_max` if they counted.
     for _ in 0..3 {
         assert_eq!(shop.defer(shop.next(1), 0), "a1");
     }
@@ -142,12 +145,14 @@ fn deferring_uses_no_attempt(shop: &Shop) {
 }
 
 fn sequence_order_repairs_arrivals_and_waits_at_a_gap(shop: &Shop) {
+    // Sequence numbers start at 1. An event whose number has already been passed is dead, as `b0` is from the start.
     shop.deliver("a3 a2 a7 a5 b0");
     assert_eq!([shop.take(10).events, shop.states()], ["", "a2:early a3:early a5:early a7:early b0:dead"]);
 
     shop.deliver("a1");
     assert_eq!(shop.apply(3), "a1 a2 a3");
 
+    // Retrying early events gives up on the missing `a4` and `a6`, so `a4` is dead when it arrives after all.
     shop.events("retry", &["--state", "early"]);
     shop.deliver("a4 a8");
     assert_eq!([shop.apply(3), shop.take(10).events, shop.states()], ["a5 a7 a8", "", "a4:dead b0:dead"]);
@@ -157,6 +162,7 @@ fn an_oversized_event_is_dead_and_keeps_its_order(shop: &Shop) {
     shop.folder.ok(&["publish", "order", "a", "a1", &format!("{:?}", "x".repeat(2_000))]);
     shop.publish("a2 b1");
     assert_eq!([shop.apply(1), shop.take(10).events, shop.states()], ["b1", "", "a1:dead a2:waiting"]);
+    // The whole payload is kept, with its two quotes, so that a retry can apply it.
     assert_eq!(shop.sql("SELECT length(payload) FROM postbox.queue WHERE event_type = 'a1'"), [["2002"]]);
 
     shop.events("retry", &[]);
@@ -177,7 +183,9 @@ fn crashes_use_attempts_and_a_late_worker_cannot_commit(shop: &Shop) {
         shop.states() == "a1:dead a2:waiting"
     });
 
-    // After `dispatch`, only a second crash in a row uses an attempt.
+    // After `take`, each crash uses one of the two attempts. After `dispatch`, the first crash is free, because any of the
+    // worker's events may have caused it. `Mixed` starts with `dispatch`, and only its two leases from `take` use an
+    // attempt.
     let deliveries = match shop.protocol {
         Protocol::Take => 2,
         Protocol::Dispatch => 3,
@@ -199,6 +207,7 @@ fn a_slow_handler_can_still_report_its_outcome(shop: &Shop) {
         let lease = shop.next(1);
 
         // The handler has just rolled back, and another worker polls before the outcome is reported.
+        // The first poll that finds an expired lease only starts a short grace period.
         shop.crash_workers();
         assert_eq!(shop.take(1).events, "");
         shop.defer(lease, 3600);
@@ -208,12 +217,15 @@ fn a_slow_handler_can_still_report_its_outcome(shop: &Shop) {
 }
 
 fn any_worker_records_the_outcomes_of_one_that_is_gone(shop: &Shop) {
+    // `call_dispatch` acts as a new worker that never polls again. These three outcomes allow a retry, here without a delay.
     for (name, outcome) in [("a1", "failed"), ("b1", "unhandled"), ("c1", "deferred")] {
         shop.deliver(name);
         shop.end_lease(shop.call_dispatch(1), outcome, "a reason", 0);
         assert_eq!(shop.apply(1), name);
     }
 
+    // These two are final. `ended` means that the handler has ended the transaction itself, and so may have committed
+    // writes.
     for (name, outcome) in [("d1", "dead"), ("e1", "ended")] {
         shop.deliver(name);
         shop.end_lease(shop.call_dispatch(1), outcome, "a reason", 0);
@@ -221,6 +233,7 @@ fn any_worker_records_the_outcomes_of_one_that_is_gone(shop: &Shop) {
     }
 
     assert_eq!(shop.states(), "d1:dead e1:dead");
+    // Every outcome except `deferred` counts as a failure.
     assert_eq!(shop.status()["failures"], 4);
 }
 
@@ -228,6 +241,7 @@ fn a_live_workers_lease_does_not_expire(shop: &Shop) {
     shop.deliver("a1 a2");
     let lease = shop.call_dispatch(1);
 
+    // Unlike `crash_workers`, `age_leases` leaves the worker's heartbeat fresh.
     for _ in 0..3 {
         shop.age_leases();
         assert_eq!(shop.take(1).events, "");
@@ -239,8 +253,10 @@ fn a_live_workers_lease_does_not_expire(shop: &Shop) {
 fn a_crash_after_the_handlers_own_commit_is_not_retried(shop: &Shop) {
     shop.deliver("a1 a2");
     let lease = shop.call_dispatch(1);
+    // The handler commits before `finish_lease`, so a retry could repeat its writes.
     shop.sql(&format!("BEGIN; {}; COMMIT", shop.call_sql("begin_lease", &lease)));
 
+    // The first poll gives the expired lease a grace period, and the second one ends the lease.
     for _ in 0..2 {
         shop.crash_workers();
         assert_eq!(shop.take(1).events, "");

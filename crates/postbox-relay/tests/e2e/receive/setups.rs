@@ -1,8 +1,11 @@
-//! Tests queues with several tenants, with separate database roles, and with objects that a database copy has left out.
+//! Tests queues with several sources, with separate database roles, and with objects that a database copy has left out.
 //!
 //! `Shop::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a1` names an event.
 //! `follow_hint` asserts that `postbox check` reports a problem, and that the suggested command fixes it. One such command
 //! is `postbox rebase`, which resumes after a restore or copy.
+//!
+//! The outbox is in SQLite, and the queue's database is the source `billing`. `apply(n)` acts as a worker for n events, and
+//! returns their names. `states` lists the queue's events as `TYPE:STATE`.
 
 use super::{Server, Shop, on_both};
 use crate::relay::once::once;
@@ -36,6 +39,7 @@ fn each_printed_role_can_do_its_job(server: Server) {
     let grants = shop.folder.ok(&["migrate", "queue", "--print", "--roles", &format!("{worker},{relay}")]).stdout;
     shop.sql(&grants);
 
+    // From here on, every command connects with the relay's role.
     let superuser = if server == Server::Postgres { "postgres@" } else { "root@" };
     shop.url = shop.url.replace(superuser, &format!("{relay}@"));
     shop.configure("sink = 'queue'", "from = 'queue'");
@@ -47,6 +51,7 @@ fn each_printed_role_can_do_its_job(server: Server) {
     shop.folder.ok(&["events", "erase", "--aggregate", "order/a", "--discard", "--yes", "--source", "billing"]);
     assert_eq!(shop.states(), "");
 
+    // The restricted role must still notice a missing routine. Exit code 3 means that the check found a problem.
     shop.sql("DROP FUNCTION postbox.complete");
     assert_eq!(shop.folder.run(&["check"]).code, Some(3));
 }
@@ -58,8 +63,10 @@ fn a_stale_sequence_blocks_operations_until_a_rebase() {
     shop.publish("a1");
     once(&shop.folder, 0, 0);
     shop.fail(shop.next(1), "no");
+    // `fail` only ends the lease. The next `take` makes the event dead, because its one attempt is used up.
     assert_eq!([shop.take(1).events, shop.states()], ["", "a1:dead"]);
 
+    // These operations use up the log's first ids, so both commands below collide with one after the sequence restarts.
     for verb in ["pause", "resume", "pause"] {
         shop.folder.ok(&[verb, "billing"]);
     }
@@ -89,6 +96,7 @@ fn a_consumer_gets_only_the_streams_that_it_names() {
     let folder = Folder::with_config(&String::from_iter(["a", "b"].into_iter().zip(&shops).map(tenant)));
 
     folder.ok(&["migrate"]);
+    // Without `streams`, a consumer gets every stream with the queue sink, even that of the other source.
     assert!(folder.ok(&["check"]).stdout.contains("consumer of_a gets the events of 2 sources"));
 
     let folder = folder.env("POSTBOX__RECEIVE__OF_A__STREAMS", "a").env("POSTBOX__RECEIVE__OF_B__STREAMS", "b");

@@ -15,6 +15,7 @@ use tokio::sync::oneshot;
 
 const AGGREGATES: usize = 8;
 const EVENTS_PER_AGGREGATE: usize = 25;
+/// Failed events return quickly, and have so many attempts that the injected faults make none of them dead.
 const POLICY: &str = "lease = '500ms'\nretry = { base = '1ms', pause_max = '10ms', attempts_max = 1000 }";
 
 /// Each kind of fault occurs once in this many calls of the handler.
@@ -28,11 +29,13 @@ macro_rules! apply_all {
         let (stop, stopped) = oneshot::channel();
 
         let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
+            // `feed` publishes names such as `a7`, which has the aggregate id `a` and the payload 7.
             let name = &event.aggregate_id;
             let number = event.json::<i64>()?;
             let sql = format!("UPDATE effect SET applied = concat(applied, ' {number}') WHERE name = '{name}'");
             raw_sql(AssertSqlSafe(sql)).execute(&mut **tx).await?;
 
+            // The numbers spread the faults over the period. Unlike `panic!`, `resume_unwind` prints no message.
             match calls.fetch_add(1, Relaxed) % FAULT_PERIOD {
                 7 => return Err("it failed".into()),
                 19 => return Err(HandlerError::later(Duration::from_millis(5), "not now")),
@@ -57,6 +60,7 @@ macro_rules! apply_all {
             });
         });
 
+        // The MySQL helper trims its output, so the `x` protects the leading space.
         let expected = String::from_iter((1..=EVENTS_PER_AGGREGATE).map(|number| format!(" {number}")));
         assert_eq!(shop.sql("SELECT concat('x', applied) FROM effect"), vec![[format!("x{expected}")]; AGGREGATES]);
     }};
@@ -95,6 +99,7 @@ fn on_postgres(level: &str, is_pooled: bool) {
     let config = std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap();
     std::fs::write(shop.folder.file("postbox.toml"), config.replace(&shop.url, &url)).unwrap();
 
+    // By default, sqlx sends `extra_float_digits` at startup, which PgBouncer refuses unless it is configured to ignore it.
     let options = url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
     apply_all!(shop, PgPool::connect_with(options), sqlx::Postgres, "SELECT pg_terminate_backend(pg_backend_pid())");
 }

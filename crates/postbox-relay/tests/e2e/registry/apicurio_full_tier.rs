@@ -9,7 +9,8 @@ use postbox_testkit::brokers::apicurio;
 use postbox_testkit::services::Kafka;
 use serde_json::{Value, json};
 
-/// The event types, whose names are also the stems of their schema files, with a payload each.
+/// One event type for each schema format, with its payload. The id, 2^53 + 1, and the total would both lose digits in a
+/// conversion to `f64`. `mark` is the bytes 0 and 255 in base64.
 const EVENTS: [(&str, &str); 3] = [
     (
         "avro",
@@ -59,7 +60,7 @@ impl Setup {
         billing.configuration(&broker, &format!("url = '{}'", self.url))
     }
 
-    /// Runs `confluent.py`, and returns its lines of JSON.
+    /// Runs `confluent.py`, and returns its lines of JSON. `read` takes a number of messages, and `write` the events.
     fn python(&self, verb: &str, argument: &str) -> Vec<Value> {
         let mut python = std::process::Command::new(apicurio::confluent_python().unwrap());
         let brokers = Kafka::shared().bootstrap();
@@ -71,6 +72,7 @@ impl Setup {
     }
 }
 
+/// The registry's keys for the three event types. `subjects` is the strategy for naming their subjects.
 fn all_formats(subjects: &str) -> String {
     format!(
         "subjects = '{subjects}'\nschemas = [{{ event_type = 'avro', file = {:?} }}, {{ event_type = 'json', file = {:?} }},\n\
@@ -83,8 +85,10 @@ fn all_formats(subjects: &str) -> String {
 
 fn assert_received_as_published(billing: &Billing) {
     for ([state, event_type, media_type, payload], (name, published)) in billing.wait_for(3).into_iter().zip(EVENTS) {
+        // No worker runs, so a decoded event stays pending.
         assert_eq!([state, event_type, media_type], ["pending", name, "application/json"]);
         assert!(name != "avro" || payload.contains("12345678901234567890.10"), "{payload}");
+        // The query uses PostgreSQL's `escape` encoding, which prints non-ASCII bytes in octal.
         let payload = payload.replace(r"\303\253", "ë");
         assert_eq!(payload.parse::<Value>().unwrap(), published.parse::<Value>().unwrap());
     }
@@ -102,6 +106,7 @@ fn an_independent_client_reads_what_was_published_as_json() {
         publish(outbox, "1", event_type, payload);
     }
 
+    // The schemas are not registered yet, so nothing can be sent. The dry run must not change that.
     folder.run(&["relay", "--once"]).failed_with(3, &["postbox schema register"]);
     let preview = folder.ok(&["schema", "register", "--dry-run"]).stdout;
     assert!(preview.contains(&format!("subject {}-shop.v1.Order", setup.topic)));
@@ -119,6 +124,7 @@ fn an_independent_client_reads_what_was_published_as_json() {
     let read = setup.python("read", "6");
     assert_eq!(read[..3], read[3..], "a replay has the same bytes");
     let lines = json!([{ "sku": "Zoë", "count": 2 }]);
+    // These are Python's forms: `str()` of a decimal, a time and bytes, and Protobuf's JSON with 64-bit integers as strings.
     let avro = json!({ "id": 9007199254740993u64, "total": "12345678901234567890.10", "at": "2026-01-31 09:30:00.123000+00:00",
         "state": "PAID", "lines": lines, "notes": { "b": "1", "a": null }, "mark": r"b'\x00\xff'" });
     let protobuf = json!({ "id": "9007199254740993", "at": "2026-01-31T09:30:00.123Z", "state": "PAID", "lines": lines,
@@ -137,6 +143,8 @@ fn a_receiver_decodes_what_an_independent_client_has_written() {
     setup.outbox.configure(&setup.consumer(&billing));
     setup.outbox.folder.ok(&["migrate"]);
 
+    // The script also encodes the key `Zoë` with Avro. A binary number can look the same, so without `encoded_keys` the
+    // receiver does not guess, and stores the events as dead.
     let receiver = setup.outbox.folder.start(&["receive"]);
     receiver.stderr.wait_for("set registry.encoded_keys");
     billing.wait_for(3);
@@ -165,6 +173,7 @@ fn a_version_or_a_reference_names_a_schema_of_another_team() {
         "fields": [{"name": "sku", "type": "string"}, {"name": "count", "type": "int"}]}"#;
     std::fs::write(folder.file("line.avsc"), line).unwrap();
 
+    // This configuration plays the other team. It only registers the schemas, so its event types do not matter.
     let reference = format!("{{ name = 'shop.Line', subject = '{topic}-line', version = 1 }}");
     outbox.configure(&setup.stream(&format!(
         "schemas = [{{ event_type = 'a', file = 'text.avsc' }}, \
@@ -173,6 +182,8 @@ fn a_version_or_a_reference_names_a_schema_of_another_team() {
     )));
     folder.ok(&["schema", "register"]);
 
+    // This one has no schema files, and names registered versions instead. `as_text` sends the payload as one Avro string,
+    // so the double space and the trailing zero must survive.
     outbox.configure(&setup.stream(&format!(
         "schemas = [{{ event_type = '*', version = 1, as_text = true }}, \
          {{ event_type = 'avro.list', subject = '{topic}-list', version = 1 }}]"

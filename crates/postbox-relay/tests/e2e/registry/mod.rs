@@ -27,7 +27,8 @@ impl Billing {
         self.url.rsplit('/').next().unwrap()
     }
 
-    /// `broker` has the keys that name the broker and its topics.
+    /// The TOML for the consumer `billing`, whose `source` names the database of its queue. `broker` has the keys that name
+    /// the broker and its topics, and `registry` has those of the schema registry.
     fn configuration(&self, broker: &str, registry: &str) -> String {
         format!(
             "[sources.billing]\nurl = '{}'\n[receive.billing]\nsource = 'billing'\n{broker}\n\
@@ -47,6 +48,7 @@ impl Billing {
     }
 }
 
+/// Publishes an event of the order with the id `aggregate`, and returns the event's id.
 fn publish(outbox: &Outbox, aggregate: &str, event_type: &str, payload: &str) -> String {
     outbox.folder.ok(&["publish", "order", aggregate, event_type, payload]).stdout.trim().into()
 }

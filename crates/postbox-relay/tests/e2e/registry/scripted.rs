@@ -56,6 +56,7 @@ impl Setup {
                     (200, json!({ "id": 7, "schema": SCHEMA, "ruleSet": { "domainRules": [{ "type": "ENCRYPT" }] } }))
                 }
                 Some(Fault::Error { status, code }) => (status, json!({ "error_code": code })),
+                // The connection check lists the versions of a subject that need not exist. 40401 means "subject not found".
                 None if uri.path().ends_with("/versions") => (404, json!({ "error_code": 40401 })),
                 None => (200, json!({ "id": 7, "schema": SCHEMA })),
             };
@@ -84,7 +85,7 @@ impl Setup {
         *self.fault.lock().unwrap() = fault;
     }
 
-    /// Publishes an event whose Avro data is the byte `2 * total`.
+    /// Publishes an event of order 1. Avro's zigzag encoding turns a small `total` into the single byte `2 * total`.
     fn publish(&self, total: u8) -> String {
         publish(&self.outbox, "1", "order.placed", &json!({ "total": total }).to_string())
     }
@@ -101,6 +102,7 @@ fn encoded(total: u8) -> Option<Vec<u8>> {
 
 #[test]
 fn neither_an_outage_nor_a_missing_schema_uses_an_attempt() {
+    // With this limit, the first failure that used an attempt would make the event dead.
     let setup = Setup::new("retry.attempts_max = 1");
     let outbox = &setup.outbox;
     let first = setup.publish(1);
@@ -110,6 +112,7 @@ fn neither_an_outage_nor_a_missing_schema_uses_an_attempt() {
         (OUTAGE, "answered 503"),
         (Fault::Error { status: 403, code: 40301 }, "access to the subject"),
         (Fault::SchemaWithRule, "has rules"),
+        // A registry's own codes for something missing have five digits, such as 40403.
         (Fault::Error { status: 404, code: 404 }, "not as a registry does"),
         (SCHEMA_NOT_FOUND, "postbox schema register"),
     ] {
@@ -122,6 +125,7 @@ fn neither_an_outage_nor_a_missing_schema_uses_an_attempt() {
     relay.stderr.wait_for("answered 503");
 
     setup.set_fault(Some(SCHEMA_NOT_FOUND));
+    // `postbox status` counts one event in `retry`. The second event waits behind it.
     outbox.wait_for("retry", 1);
     assert!(setup.bodies().is_empty());
     assert_eq!(outbox.folder.json(&["trace", &first, "--json"])[0]["attempts"], 0);
@@ -151,6 +155,8 @@ fn an_invalid_event_is_dead_and_blocks_its_aggregate() {
         "\"order.unlisted\" has no schema",
     ]);
 
+    // The invalid and the unlisted event are dead, and the total 3 waits behind the invalid one. `order.deleted` has no
+    // payload, so it needs no schema.
     let run = folder.run(&["relay", "--once"]);
     run.failed_with(3, &["1 waiting, 2 dead", "$.note is not in the schema"]);
     assert!(!run.stderr.contains("SECRET"));
@@ -181,6 +187,8 @@ fn a_receiver_keeps_its_batch_during_an_outage_and_decodes_again_on_request() {
     let receiver = folder.start(&["receive"]);
     not_ready(&receiver, "broker", &["answered 503"]);
 
+    // Unlike an outage, an unknown schema makes the message a dead event. `wait_for` returns each event's state, type, media
+    // type and payload.
     setup.set_fault(Some(SCHEMA_NOT_FOUND));
     assert_eq!(billing.wait_for(1)[0][0], "dead");
 
@@ -196,11 +204,13 @@ fn mistakes_in_the_table_are_named_before_anything_runs() {
     let setup = Setup::new("");
     let valid = setup.configuration("");
 
+    // `postbox check` exits with 2 for an invalid configuration, and with 3 for a problem that it finds on connecting.
     for (from, to, code, words) in [
         ("turnip", "wrong", 3, "check the credentials"),
         ("placed.avsc'", "missing.avsc'", 2, "cannot read the schema missing.avsc"),
         ("placed.avsc'", "placed.txt'", 2, "unknown format"),
         ("file = ", "version = 1, file = ", 2, "both `file` and `version`"),
+        // The structured envelope is JSON, which the registry cannot encode, so the hint names the binary one.
         (
             "' }]\n\n[stream.main.redis]",
             "', envelope = 'cloudevents-structured' }]\n[stream.main.redis]",

@@ -20,14 +20,17 @@ fn delivers_and_replays(sink: &str) {
     let folder = &outbox.folder;
     assert!(!folder.ok(&["check"]).stdout.contains("placeholder"));
     let templated = folder.shell(r#"POSTBOX__STREAM__MAIN__ROUTES='[{ topic = "{aggregate_type}" }]' postbox check"#);
+    // For the PostgreSQL sink, a topic is only the value of a column, so there is no destination left unchecked.
     assert_eq!(templated.stdout.contains("placeholder is not checked"), sink != "postgres", "{templated:?}");
 
+    // The two spaces, and an integer that a double cannot represent, reveal a sink that rewrites the JSON.
     let payload = r#"{"total":  9007199254740993, "name": "é"}"#;
     // This event becomes dead, because its header is invalid.
     outbox.sql(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
          VALUES ('a', '1', 'b', '{\"a b\": 1}')",
     );
+    // The sinks use the last two names themselves. An event's header with such a name gets the prefix `row_`.
     let headers = ["--header", "tenant_id=7", "--header", "postbox_encoding=base64", "--header", "aggregate_id=other"];
     let id = folder.ok(&[&["publish", "order", "Zoë 42", "order.placed", payload][..], &headers].concat()).stdout;
     let relay = folder.leading_relay();
@@ -77,6 +80,7 @@ mod full_tier {
 #[test]
 fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
     let moto = brokers::emulators::Emulator::moto_with_tls().unwrap();
+    // `without` names an AWS variable to leave unset, and `trusted` is the file of certificate authorities.
     let check = |region: &str, without: &str, trusted: &std::path::Path| {
         let mut outbox = Outbox::sqlite();
         outbox.configure(&format!(
@@ -92,6 +96,7 @@ fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
     let region = "region = \"eu-central-1\"";
     for (output, expected) in [
         (check(region, "", &ca), "sink sqs: connected"),
+        // The system's authorities have not signed the emulator's certificate.
         (check(region, "", "/etc/ssl/certs/ca-certificates.crt".as_ref()), "certificate"),
         (check("", "", &ca), "no AWS region"),
         (check(region, "AWS_ACCESS_KEY_ID", &ca), "credentials"),

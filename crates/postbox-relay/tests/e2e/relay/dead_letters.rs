@@ -10,7 +10,7 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::sync::mpsc::{Receiver, channel};
 
 /// Starts an HTTP server that responds with each status of `answers` in turn, and then repeats the last. Returns its port,
-/// and a channel with the head and body of each request.
+/// and a channel with the head, in lower case, and the body of each request.
 fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = listener.local_addr().unwrap().port();
@@ -46,6 +46,7 @@ fn a_dead_letter_is_retried_after_an_outage() {
         let id = folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}"]).stdout.trim().to_owned();
 
         let relay = folder.leading_relay();
+        // The letter arrives twice, because the first answer is 503. A 413 is permanent, so the event had one attempt.
         for _ in 0..2 {
             let (head, body) = letters.recv_timeout(DEADLINE).unwrap();
             assert!(head.starts_with("post /dead ") && head.contains(&format!("webhook-id: {id}")), "{head}");
@@ -58,6 +59,7 @@ fn a_dead_letter_is_retried_after_an_outage() {
         }
 
         let status = || folder.json(&["status", "--json"])[0].clone();
+        // An unsent dead letter is counted under one of these two states.
         until("the dead letter is settled", || status()["replay"] == 0 && status()["retry"] == 0);
         assert_eq!(status()["dead"], 1, "the event stays dead");
         assert_eq!(folder.json(&["trace", &id, "--json"])[0]["state"], "dead");
@@ -71,6 +73,7 @@ fn a_dead_letter_is_retried_after_an_outage() {
 fn discarding_replays_keeps_dead_letters() {
     for folder in [migrated().0, Folder::new()] {
         let (live_port, _events) = receiver(&["413 Payload Too Large"]);
+        // Nothing listens on port 1, so the dead letter stays unsent.
         let config = format!(
             "[stream.main]\nsink = \"webhook\"\ndead_topic = \"http://127.0.0.1:1/dead\"\nroutes = [{{ topic = \"orders\" }}]\n\
              [stream.main.webhook]\nurl = \"http://127.0.0.1:{live_port}/\"\nallow_private = true\n\
@@ -93,6 +96,7 @@ fn discarding_replays_keeps_dead_letters() {
     }
 }
 
+/// Such a stream stops before it could send the dead letter. Exit code 2 reports the invalid configuration.
 #[test]
 fn a_stream_that_halts_has_no_dead_topic() {
     let folder = Folder::with_config("[stream.main]\ndead = \"halt\"\ndead_topic = \"dead\"\n");
@@ -111,6 +115,7 @@ fn notifications_are_batched_and_retried() {
     let ids: Vec<String> = (0..3).map(|n| publish(n).trim().to_owned()).collect();
 
     let relay = folder.leading_relay();
+    // The same notification arrives twice, because the first answer is 503.
     for _ in 0..2 {
         let (head, body) = notifications.recv_timeout(DEADLINE).unwrap();
         assert!(head.starts_with("post /services/t0/hidden "), "{head}");
@@ -124,6 +129,7 @@ fn notifications_are_batched_and_retried() {
     }
 
     let log = relay.stderr.wait_for("could not send a notification");
+    // The path of a chat webhook is its credential.
     assert!(log.contains("503") && !log.contains("hidden"), "{log}");
     assert!(!folder.ok(&["config", "print"]).stdout.contains("hidden"));
     relay.stop();
@@ -154,6 +160,8 @@ fn a_dead_webhook_is_a_url() {
 fn dead_letters_cannot_be_routed_to_a_live_destination() {
     let webhook = "sink = \"webhook\"\nwebhook = { url = \"http://127.0.0.1:1/\", allow_private = true, \
                    secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\" }";
+    // A webhook sends a topic that is no URL to its live `url`. The second case spells that URL differently, and the third
+    // is a route's topic.
     for (topic, rest) in
         [("orders.dead", webhook), ("HTTP://127.0.0.1:1", webhook), ("t", "routes = [{ topic = \"t\" }]")]
     {
@@ -164,6 +172,7 @@ fn dead_letters_cannot_be_routed_to_a_live_destination() {
 
 #[test]
 fn event_text_is_escaped_in_every_output() {
+    // This clears a terminal, forges a log line, starts a control sequence, and notifies a whole Slack channel.
     const HOSTILE: &str = "1\x1b[2J\nFAKE\u{9b}<!channel>";
 
     let (port, messages) = receiver(&["200 OK"]);

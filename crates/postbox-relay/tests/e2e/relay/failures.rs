@@ -99,7 +99,8 @@ fn body(stream: &TcpStream) -> String {
     String::from_utf8(body).unwrap()
 }
 
-/// Gives the folder a stream to a webhook at this port.
+/// Gives the folder a stream to a webhook at this port. The long timeouts let a test keep a request open, and
+/// `allow_private` permits the loopback address.
 fn to_hook(folder: Folder, port: u16) -> Folder {
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\nretry = {{ base = \"10ms\", pause_max = \"1s\" }}\n[stream.main.webhook]\n\
@@ -148,6 +149,7 @@ fn dead_events_are_retried_in_order() {
     let folder = to_hook(folder, hook.port).env(lease::VARIABLE, lease::SHORT);
     let relay = folder.leading_relay();
 
+    // The status 413 makes an event dead at once, whereas 422 below causes a retry.
     let ids = ["1", "2", "3"].map(|n| {
         hook.answers.send("413 Payload Too Large").unwrap();
         folder.ok(&["publish", "order", "1", "order.placed", n]).stdout
@@ -156,6 +158,7 @@ fn dead_events_are_retried_in_order() {
     until("all are dead", || dead() == 3);
     assert_eq!(hook.requests.try_iter().count(), 3);
 
+    // Retrying one dead event also retries the other dead events of its aggregate, so all three are sent.
     folder.ok(&["events", "retry", ids[1].trim(), "--yes"]);
     let answers = ["422 Oops", "204 No Content", "422 Oops", "204 No Content", "204 No Content"];
     for answer in answers {
@@ -311,14 +314,16 @@ fn clock_skew_of_an_hour_has_no_effect() {
     let first = fast.leading_relay();
     let second = slow.relay(&[]);
     let hour = |line: String| line.split(':').next().unwrap().to_owned(); // 2026-11-30T15
+    // The log lines' timestamps prove that the shift has taken effect.
     assert_ne!(hour(first.stderr.wait_for("lease acquired")), hour(second.stderr.wait_for("standing by")));
 
+    // By the first relay's clock, this event would be due already.
     let later = "SELECT postbox.publish('order', '1', 'delayed', '1', available_at => now() + interval '30 minutes')";
     execute(&database, later);
     let now = folder.ok(&["publish", "order", "2", "order.placed", "2"]).stdout;
     first.stdout.wait_for(now.trim());
 
-    // The latency is also measured by the database's clock.
+    // The latency is also measured by the database's clock. By the relay's, it would be about 3,600 s.
     let latency = || -> f64 {
         let metrics = get(&address(&first), "/metrics").2;
         let sum = metrics.lines().find_map(|line| line.strip_prefix("postbox_publish_latency_seconds_sum{"));

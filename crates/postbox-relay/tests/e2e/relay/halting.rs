@@ -26,6 +26,8 @@ fn a_dead_event_halts_its_stream_until_discarded() {
         let state = |id: &str| folder.json(&["trace", id, "--json"])[0]["state"].as_str().unwrap().to_owned();
         assert_eq!((&*state(&dead), &*state(&pending)), ("dead", "pending"), "other aggregates wait too");
 
+        // The halted relay has released its lease, but still uses the stream. So `retire` must refuse to delete the stream,
+        // even with a configuration that no longer has it.
         let other_config = folder.file("elsewhere.toml");
         std::fs::write(&other_config, "[stream.other]\nsink = \"stdout\"\n").unwrap();
         let retire = ["retire", "main", "--yes", "--config", other_config.to_str().unwrap()];
@@ -54,6 +56,7 @@ fn a_new_relay_reports_blocked_aggregates_full_tier() {
     until("both wait", || folder.json(&["status", "--json"])[0]["waiting"] == 2);
     first_relay.stop();
 
+    // The reason `refused` needs several affected aggregates and no accepted event, which is why the test blocks two.
     let relay = folder.leading_relay();
     for aggregate in ["1", "2"] {
         folder.ok(&["publish", "order", aggregate, "order.placed", "1"]);

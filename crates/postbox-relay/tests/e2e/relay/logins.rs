@@ -1,4 +1,7 @@
 //! Logins without a stored password: `password_command` on real servers, and clear-text logins on scripted ones.
+//!
+//! A scripted server asks for the password in clear text, as RDS does for an IAM token. It records the answer, and always
+//! denies the login. Exit code 1 means a failure at run time, and 2 an invalid configuration.
 
 mod scripted;
 
@@ -11,6 +14,7 @@ use scripted::Scripted;
 /// Every password contains this word, and no output may.
 const SECRET: &str = "hunter2";
 /// Counts its runs, and prints the file `password` on both outputs. Then it fails if the file `broken` exists.
+/// The cached password outlasts every test, so its expiry never causes a run.
 const COMMAND: &str = "source.password_command = ['sh', '-c', \
     'echo >> runs; cat password; cat password >&2; ! test -e broken']\nsource.password_lifetime = '1h'";
 
@@ -76,6 +80,7 @@ impl Shop {
     /// Changes the password for the command and on the server, and then ends the user's sessions.
     fn rotate(&self, name: &str) {
         let user = &self.user;
+        // The password has characters that would need escaping in a URL.
         let password = format!("{name} {SECRET}@/%");
         std::fs::write(self.folder.file("password"), format!("{password}\n")).unwrap();
 
@@ -114,7 +119,7 @@ impl Shop {
     }
 }
 
-/// MySQL has no `KILL USER`. A session may end by itself before its turn.
+/// MySQL has no `KILL USER`. A session may end by itself before it is killed, which gives error 1094 (unknown thread id).
 pub(crate) fn kill_sessions(user: &str) {
     let server = MariaDb::shared();
     let sessions = server.run("root", &format!("SELECT id FROM information_schema.processlist WHERE user = '{user}'"));
@@ -125,7 +130,7 @@ pub(crate) fn kill_sessions(user: &str) {
     }
 }
 
-/// The output has neither a password, nor the handle that stands in for one.
+/// The output has neither a password, nor the random handle `postbox-login-UUID` that stands in for one inside the relay.
 fn assert_hidden(output: &Exited) {
     let text = format!("{output:?}");
     assert!(!text.contains(SECRET) && !text.contains("postbox-login-"), "{text}");
@@ -162,7 +167,7 @@ fn a_relay_outlasts_a_failing_command(shop: &Shop) {
     status.failed_with(1, &["password_command \"sh\" failed (exit status: 1)", "hint: run the command"]);
     assert_hidden(&status);
 
-    // A refusal at startup would end the relay.
+    // The failing command must count as an outage, which the relay waits out. A refused login at startup would end it.
     let relay = shop.folder.relay(&[]);
     relay.stderr.wait_until(|lines| {
         lines.iter().any(|line| line.contains("source unavailable") && line.contains("password_command"))
@@ -234,9 +239,11 @@ fn the_listener_and_the_queue_use_the_command() {
     let shop = Shop::on_postgres("stream.main.sink = 'queue'\nreceive.billing.from = 'queue'");
     let Server::Postgres(server) = &shop.server else { unreachable!() };
     let has_rows = |query: &str| !server.execute("postgres", query).unwrap().is_empty();
+    // Without this setting, notifications are off on a server that allows prepared transactions.
     shop.sql("ALTER DATABASE postgres SET postbox.wake = on");
     shop.ok(&["migrate"]);
     shop.ok(&["publish", "order", "1", "order.placed", "{}"]);
+    // This resets the count, so that only the relay's runs remain.
     shop.take_runs();
 
     let listen_url = format!("host=127.0.0.1 port={} user=relay dbname=postgres", server.port());
@@ -249,6 +256,7 @@ fn the_listener_and_the_queue_use_the_command() {
     stop(relay);
 }
 
+/// Otherwise, whoever supplies a URL could run a program on the relay's host.
 #[test]
 fn a_url_cannot_name_a_command() {
     for url in ["postgres://relay@127.0.0.1:1/shop", "mysql://relay@127.0.0.1:1/shop"] {
@@ -273,6 +281,7 @@ fn mysql_gets_a_clear_password_only_over_verified_tls() {
         std::fs::write(folder.file("password"), SECRET).unwrap();
 
         let migrate = folder.run(&["migrate"]);
+        // Error 1045 is the scripted server's denial, which comes only after it has received the password.
         migrate.failed_with(1, &[if is_sent { "error 1045" } else { "only over verified TLS" }]);
         assert_hidden(&migrate);
         assert_eq!(server.password().as_deref(), is_sent.then_some(SECRET), "{query}");

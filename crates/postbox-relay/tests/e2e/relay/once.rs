@@ -35,8 +35,10 @@ fn delivers_due_events_and_reports_the_rest(outbox: &Outbox) {
     ));
 
     assert!(once(folder, 0, 20_000).stderr.contains("nothing is left; 1 delayed"));
+    // The run has released its lease.
     assert_eq!(folder.json(&["status", "--json"])[0]["owner"], serde_json::Value::Null);
 
+    // No route matches this type, so the event dies in the first run. `--ignore-old-dead` excuses it only in later runs.
     let unroutable = outbox.publish("invoice.sent");
     folder.run(&IGNORE_OLD_DEAD).failed_with(3, &["left: 1 dead"]);
     assert!(once(folder, 3, 0).stderr.contains("left: 1 dead"));
@@ -51,6 +53,7 @@ fn delivers_due_events_and_reports_the_rest(outbox: &Outbox) {
 
 fn a_paused_stream_keeps_its_events(outbox: &Outbox) {
     outbox.configure(PRINTS_ORDERS);
+    // The first run creates the stream, so that it can be paused.
     once(&outbox.folder, 0, 0);
 
     outbox.folder.ok(&["pause"]);

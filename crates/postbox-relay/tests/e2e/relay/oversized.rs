@@ -25,6 +25,8 @@ fn insert(outbox: &Outbox, column: &str, bytes: usize) {
         (None, _) => format!("'{before}' || hex(zeroblob({bytes} / 2)) || '{after}'"),
     };
 
+    // `aggregate_id` is required. If it is the large column, `content_type` takes the '1', so that no column is listed
+    // twice.
     let other = if column == "aggregate_id" { "content_type" } else { "aggregate_id" };
     outbox.sql(&format!(
         "INSERT INTO postbox.outbox (aggregate_type, event_type, {other}, {column})
@@ -42,6 +44,7 @@ fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
 
     // The copy for `dead_topic` is read by way of the table `held`, which must not fetch the payload either.
     let letter = relay.stdout.wait_for("dead-reason");
+    // Only the leading digits of the size are compared. The letter has no payload, but must not be marked as a tombstone.
     assert!(
         letter.contains("at least 3000000") && letter.contains("event_bytes_max") && !letter.contains("tombstone"),
         "{letter}"
@@ -53,6 +56,7 @@ fn a_300_mb_event_does_not_crash_a_256_mb_relay_full_tier(outbox: &Outbox) {
 fn every_column_counts_and_the_limit_can_be_raised(outbox: &Outbox) {
     let columns = ["payload", "payload_binary", "headers", "aggregate_id", "content_type", "destination"];
     outbox.configure("[stream.main]\nevent_bytes_max = \"100KB\"\n");
+    // The limit is 102,400 bytes, so the other columns take each of these six events above it. The seventh stays below it.
     for column in columns {
         insert(outbox, column, 102_400);
     }
@@ -82,7 +86,7 @@ fn a_dead_event_is_sent_after_its_aggregate_is_corrected(outbox: &Outbox) {
     relay.stdout.wait_for("corrected");
 }
 
-/// The archive takes such an event in pieces.
+/// A value above 16 MiB is streamed into the archive in pieces, instead of being loaded.
 fn a_large_event_is_archived_whole_full_tier(outbox: &Outbox) {
     const BYTES: usize = 17_000_000;
 
@@ -94,6 +98,7 @@ fn a_large_event_is_archived_whole_full_tier(outbox: &Outbox) {
     insert(outbox, "payload", BYTES);
 
     let relay = outbox.folder.leading_relay();
+    // On SQLite, the event must have expired before the restart below, or the test would wait a minute for the next round.
     until("its retention is over", || {
         let is_past_retention = outbox.folder.json(&["status", "--json"])[0]["last_settled_s"].as_f64() > Some(2.0);
         let is_postgres = outbox.database.is_some();
@@ -106,5 +111,6 @@ fn a_large_event_is_archived_whole_full_tier(outbox: &Outbox) {
     relay.stop();
 
     outbox.folder.ok(&["events", "replay", "--archive", "--type", "large", "--yes"]);
+    // The two extra bytes are the quotes of the JSON string.
     assert_eq!(outbox.number("SELECT length(CAST(payload AS text)) FROM postbox.outbox"), BYTES as i64 + 2);
 }

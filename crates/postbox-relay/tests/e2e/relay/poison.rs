@@ -124,6 +124,8 @@ fn assert_poison_is_isolated(folder: &Folder, database: Option<&str>) {
     let poison = folder.ok(&["publish", "order", "p", "order.poison", "\"poison\""]).stdout.trim().to_owned();
     write(folder, database, 1 + EVENTS / 2);
 
+    // After two crashes the relay claims small batches, and after three it sends single events. The event is dead once it
+    // has been the only one in flight during three more.
     let crashes = crash_until_dead(folder, &poisoned, &poison);
     assert!(
         (6..=7).contains(&crashes),

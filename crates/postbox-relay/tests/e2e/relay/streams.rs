@@ -11,6 +11,7 @@ use std::net::{Ipv4Addr, TcpListener};
 
 const TWO_STREAMS: &str = "[stream.main]\nsink = \"stdout\"\n[stream.audit]\nsink = \"stdout\"\n";
 
+/// The tests that use this sink publish no event, so nothing needs to listen at its URL.
 const WEBHOOK: &str = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"http://127.0.0.1:9/\"\n\
     allow_private = true\nsecret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n";
 
@@ -33,6 +34,8 @@ fn a_relay_without_a_sink_refuses_a_stream_that_had_one() {
     for folder in [migrated().0, Folder::new()] {
         let file = folder.file("postbox.toml");
         folder.leading_relay().stop();
+        // Each round runs a relay without a configuration, and then one with it. The second round's first relay shows that
+        // `stdout` does not count as a real sink. Only the webhook causes the refusal below.
         for config in ["[stream.main]\nsink = \"stdout\"\n", WEBHOOK] {
             folder.leading_relay().stop();
             std::fs::write(&file, config).unwrap();
@@ -66,6 +69,7 @@ fn a_refused_stream_is_isolated_and_recovers() {
     assert!(status.contains("audit: last error: ") && status.contains("postbox reshard audit 2"), "{status}");
 
     folder.ok(&["reshard", "audit", "2"]);
+    // Both streams print to stdout, so the second copy is the one from `audit`.
     relay.stdout.wait_until(|lines| lines.iter().filter(|line| line.contains(id.trim())).count() == 2);
     ready(&relay);
     relay.stop();
@@ -127,6 +131,7 @@ fn two_databases() -> (Folder, String, TcpProxy) {
 #[test]
 fn a_database_outage_stalls_only_its_streams_full_tier() {
     let (folder, database, proxy) = two_databases();
+    // `failed_with(0, ..)` asserts that the command succeeds, and prints these words.
     folder.run(&["migrate", "--source", "billing"]).failed_with(0, &["source billing: created the outbox tables"]);
 
     // The SQLite file does not exist yet, so its stream is refused while the other one runs.
@@ -155,6 +160,7 @@ fn a_database_outage_stalls_only_its_streams_full_tier() {
     relay.stdout.wait_for(&pending);
     ready(&relay);
 
+    // `[source]` has no label, and the default retention of 7 days. `billing` has 30 days.
     for series in [
         "postbox_retention_seconds 604800",
         "postbox_retention_seconds{source=\"billing\"} 2592000",
@@ -182,6 +188,7 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     assert!(status.contains("new: no relay has started this stream yet"), "{status}");
 
     let order = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout.trim().to_owned();
+    // No route matches this event's type, so it becomes dead.
     let lost = folder.ok(&["publish", "invoice", "1", "invoice.lost", "1", "--source", "billing"]).stdout;
     let state = |id: &str| folder.json(&["trace", id.trim(), "--json"])[0]["state"].clone();
     until("both are settled", || state(&order) == "published" && state(&lost) == "dead");
@@ -203,6 +210,7 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     folder.run(&["reshard", "main", "2"]).failed_with(1, &["SQLite"]);
     let status = folder.json(&["status", "--json"]);
     let sources: Vec<_> = status.as_array().unwrap().iter().map(|s| s["source"].as_str().unwrap_or_default()).collect();
+    // The status has one row per shard, and `[source]` has no name.
     assert_eq!(sources, ["", "billing", "billing"], "{status}");
 
     let check = folder.ok(&["check"]).stdout;
@@ -221,6 +229,7 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
 }
 
 /// An event is older than the retention period. It is pending in the abandoned stream `old`, and dead in `main`.
+/// The event is 10 days old, and the default retention is 7. It dies in `main` because no route matches its type.
 #[test]
 fn status_and_metrics_name_the_stream_that_blocks_retention() {
     let old =
@@ -234,6 +243,7 @@ fn status_and_metrics_name_the_stream_that_blocks_retention() {
         let sql = sql.replace("postbox_", "postbox.").replace("NOW", "now() - interval '10 days'");
         execute(&database, &sql);
     };
+    // A lease row makes the stream `old` exist, although no relay runs it.
     in_sqlite("INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)");
     in_postgres("INSERT INTO postbox_lease (stream, shard) VALUES ('old', 0)");
 
@@ -267,6 +277,7 @@ fn status_and_metrics_name_the_stream_that_blocks_retention() {
 
         let address = address(&relay);
         let has_series = |series: &str| get(&address, "/metrics").2.lines().any(|line| line.starts_with(series));
+        // Three days are 259,200 seconds. Only the first digits are compared, because the wait keeps growing.
         until("the wait is exported", || has_series("postbox_retention_wait_seconds{stream=\"old\",shard=\"0\"} 259"));
 
         folder.ok(&["retire", "old", "--yes"]);

@@ -5,6 +5,8 @@
 //!
 //! The application is a shell script. `start` runs the given lines, after which the script prints `ready` and waits for
 //! signals (`WAIT`). `printing()` is an outbox on SQLite whose relay prints its events.
+//! `start_as_service` takes all arguments instead, and does not wait. Both keep postbox out of the terminal's foreground,
+//! where it treats signals differently.
 
 use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, arguments, printing, start, start_as_service, with_programs};
 use crate::support::harness::{Folder, Running};
@@ -18,6 +20,7 @@ fn the_exit_code_is_the_applications() {
     assert_eq!(code("exit 7"), Some(7));
     assert_eq!(code("kill -KILL $$"), Some(KILLED_BY_SIGKILL));
 
+    // As in a shell, 127 means that the program was not found, and 126 that it is not executable.
     folder.run(&["run", "--", "no such program"]).failed_with(127, &["cannot start \"no such program\"", "hint"]);
     folder.run(&["run", "--", "./postbox.toml"]).failed_with(126, &["cannot start"]);
 }
@@ -37,6 +40,7 @@ fn the_application_gets_its_arguments_and_input() {
 #[test]
 fn an_invalid_configuration_starts_and_changes_nothing() {
     let assert_refused = |folder: Folder, options: &[&str], words: &[&str]| {
+        // With a `PATH`, the script could run `touch` if it were started. Exit code 2 means an invalid configuration.
         let folder = with_programs(folder);
         folder.run(&arguments(options, "touch started")).failed_with(2, words);
         assert!(!folder.file("started").exists() && !folder.file("shop.db").exists());
@@ -44,6 +48,7 @@ fn an_invalid_configuration_starts_and_changes_nothing() {
     let with_url = |url| Folder::new().env("DATABASE_URL", url);
 
     assert_refused(Folder::new(), &["--migrate", "--consumer", "billing"], &["no database", "DATABASE_URL"]);
+    // A stream without a sink delivers to consumers' queues, which SQLite does not have.
     assert_refused(with_url("sqlite:shop.db"), &["--migrate"], &["stream main has no sink", "PostgreSQL"]);
     assert_refused(printing(), &["--migrate", "--consumer", "billing"], &["[receive.billing]"]);
     assert_refused(Folder::with_config("relay.leas = '1s'"), &[], &["leas"]);
@@ -51,6 +56,7 @@ fn an_invalid_configuration_starts_and_changes_nothing() {
 
 #[test]
 fn signals_reach_the_application_and_its_last_events_are_delivered() {
+    // The last event is published a second after the signal, so it arrives only if the relay outlives the application.
     let traps = "trap 'echo reloaded' HUP
         trap 'echo rotated' USR1
         trap 'sleep 1; postbox publish order 1 order.last {} >/dev/null; exit 5' TERM INT";
@@ -75,7 +81,8 @@ fn the_children_of_a_wrapper_stop_before_the_relay() {
     let server = format!("trap 'postbox publish order 1 order.last {{}} >/dev/null; exit' TERM\n{}", super::WAIT);
     std::fs::write(folder.file("server.sh"), server).unwrap();
 
-    // This shell neither handles the signal nor passes it on.
+    // The outer shell neither handles the signal nor passes it on. The `echo` keeps it from replacing itself with the
+    // server through `exec`. It is the application, so its death by SIGTERM decides the exit code.
     let mut running = start_as_service(&folder, &arguments(&["--migrate"], "sh server.sh; echo unreachable"));
     running.stdout.wait_for("ready");
     running.signal("TERM");
@@ -127,5 +134,6 @@ fn killing_postbox_stops_the_application_its_children_and_the_relay() {
     running.signal("KILL");
 
     assert_eq!(running.wait(), KILLED_BY_SIGKILL);
+    // The lease has no owner, which shows that the relay shut down cleanly and released it.
     assert_eq!(folder.json(&["status", "--json"])[0]["owner"], serde_json::Value::Null);
 }

@@ -64,9 +64,11 @@ impl Shop {
 fn one_command_installs_subscribes_and_delivers(server: Server) {
     let shop = Shop::new(server);
     shop.folder.run(&arguments(&BILLING[1..], "true")).failed_with(1, &["add --migrate"]);
+    // `main` is the default stream's name, which no consumer may have.
     shop.folder.run(&arguments(&["--migrate", "--consumer", "main"], "true")).failed_with(2, &["main"]);
 
     for event_type in ["first", "second"] {
+        // The event's id goes to stderr, so anything on stdout would be an event that the relay has printed.
         let ended = shop.folder.ok(&arguments(&BILLING, &format!("postbox publish order 1 {event_type} {{}} >&2")));
         assert_eq!(ended.stdout, "");
     }
@@ -78,10 +80,13 @@ fn events_wait_for_subscriptions_that_were_lost(server: Server) {
     let shop = Shop::new(server);
     shop.folder.ok(&arguments(&BILLING, "true"));
 
+    // The repair creates the table again, but cannot restore its subscriptions.
     shop.sql("DROP TABLE postbox.queue_consumer CASCADE");
     assert!(shop.folder.run(&["migrate", "queue"]).stderr.contains("`postbox repair`"));
     shop.folder.ok(&["repair", "--yes"]);
 
+    // The first relay starts without subscriptions, and the second loses them while it runs. Neither may fall back to
+    // printing, which would count the events as published.
     for (event_type, is_emptied) in [("first", false), ("second", true)] {
         let relay = shop.folder.relay(&[]);
         if is_emptied {
@@ -121,6 +126,7 @@ fn services_that_share_a_database_get_every_event(server: Server) {
 
     shop.call("unsubscribe('billing')").unwrap();
     shop.publish("last");
+    // `postbox run` delivers the pending events before it exits, so no wait is needed.
     shipping.stop();
     assert_eq!(shop.queued("shipping"), ["both", "after", "last"]);
     assert_eq!(shop.queued("billing"), ["before", "both", "after"]);
@@ -148,6 +154,7 @@ fn a_stream_that_had_a_sink_is_not_taken_over(server: Server) {
     assert!(!without_file.has_exited());
     without_file.stop();
 
+    // A process that lacks the file must not start, because it would divert the sink's events into the queues.
     shop.publish("kept");
     let ended = shop.folder.run(&arguments(&["--migrate", "--consumer", "shipping"], "touch started"));
 
@@ -171,12 +178,13 @@ fn a_migration_can_subscribe_a_consumer(server: Server) {
     until("the event is queued", || shop.queued("billing") == ["waited"]);
     running.stop();
 
+    // A name must not be empty, begin with a space, or be that of the default stream. The last one has 102 bytes.
     for name in ["''", "' billing'", "'main'", "NULL", &format!("'{}'", "é".repeat(51))] {
         assert!(shop.call(&format!("subscribe({name})")).unwrap_err().contains("1 to 100 bytes"), "{name}");
     }
     assert!(shop.call("unsubscribe('nobody')").unwrap_err().contains("there is no"));
 
-    // The routine's defaults are those of the configuration.
+    // `subscribe` and a configuration file must give a consumer the same default policy, so the two rows are equal.
     let config = "stream.main.sink = 'queue'\nreceive.configured.from = 'queue'";
     std::fs::write(shop.folder.file("sink.toml"), config).unwrap();
     shop.folder.ok(&["migrate", "--config", "sink.toml"]);
@@ -199,6 +207,7 @@ fn other_commands_find_the_subscribers(server: Server) {
 
     // A relay without a sink stops printing once the events have a consumer.
     shop.folder.ok(&arguments(&BILLING, "true"));
+    // None of the following commands may reset this policy to its default.
     shop.sql("UPDATE postbox.queue_consumer SET attempts_max = 3");
     let id = shop.publish("queued");
     until("the event is queued", || shop.queued("billing") == ["queued"]);
@@ -230,6 +239,7 @@ fn events_for_subscribers_are_never_printed(server: Server) {
         assert_eq!(printed.text(), "");
     };
 
+    // With a further setting, the stream serves subscribers only if it says `sink = 'queue'`.
     std::fs::write(shop.folder.file("more.toml"), "stream.main.dead_topic = 'dead'").unwrap();
     assert_not_printed(&["--config", "more.toml"], "only if nothing else is configured");
 
@@ -256,6 +266,7 @@ fn check_counts_the_connections_for_subscribers() {
     let count_open = "SELECT count(*)
                       FROM pg_stat_activity
                       WHERE datname = current_database() AND application_name LIKE 'postbox%'";
+    // One each reads events, records outcomes and keeps the stream's state. The fourth fills the queues of both consumers.
     until("four connections are open", || shop.sql(count_open) == [["4"]]);
 
     let report = shop.folder.ok(&["check"]);

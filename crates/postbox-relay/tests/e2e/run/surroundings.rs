@@ -3,6 +3,9 @@
 //!
 //! The application is a shell script. `start` runs the given lines, after which the script prints `ready` and waits for
 //! signals (`WAIT`). `printing()` is an outbox on SQLite whose relay prints its events.
+//!
+//! The supervisor is `postbox run` itself, and the relay and the application are its children. It returns the application's
+//! exit code, so the scripts use distinctive ones. `stop()` sends SIGTERM, and asserts the exit code 0.
 
 use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, WAIT, arguments, printing, start, with_programs};
 use crate::support::harness::{Folder, Running, until};
@@ -51,11 +54,13 @@ fn killing_both_postbox_processes_stops_the_application() {
     kill("STOP", &pids(&running));
     kill("KILL", &pids(&running));
 
+    // `wait` also waits until the output pipes are closed, so it fails if the application survives.
     assert_eq!(running.wait(), KILLED_BY_SIGKILL);
 }
 
 #[test]
 fn the_relay_outlasts_the_application_if_every_process_is_signalled() {
+    // The application publishes a second after the signal. A relay that obeyed its own SIGTERM would miss that event.
     let trap =
         "trap 'echo reloaded' HUP; trap 'sleep 1; postbox publish order 1 order.last {} >/dev/null; exit 0' TERM";
     let mut running = start(&printing(), &["--migrate"], &format!("{trap}; {PRINT_PIDS}"));
@@ -82,6 +87,7 @@ fn a_suspended_application_still_stops() {
 #[test]
 fn as_process_1_it_collects_orphans_and_forwards_signals() {
     let folder = printing();
+    // The orphan stays in /proc as a zombie until process 1 collects it. Only then does the script print `ready`.
     let script = format!(
         "trap 'exit 3' TERM
          orphan=$(sh -c 'sleep 0.2 >/dev/null & echo $!')
@@ -94,6 +100,7 @@ fn as_process_1_it_collects_orphans_and_forwards_signals() {
     let mut running =
         start_through(&folder, "unshare", &[&namespace[..], &arguments(&["--migrate"], &script)].concat());
     running.stdout.wait_for("ready");
+    // `running` is `unshare`, whose child is the supervisor.
     running.signal_child("TERM");
 
     assert_eq!(running.wait(), 3, "{}", running.stderr.text());
@@ -103,12 +110,14 @@ fn as_process_1_it_collects_orphans_and_forwards_signals() {
 #[test]
 fn on_a_terminal_the_application_reads_input_and_gets_one_ctrl_c() {
     let folder = printing();
+    // The last `sleep` leaves time for a second SIGINT, which would arrive if the supervisor forwarded the terminal's.
     let application = "trap 'echo interrupted; stopping=1' INT
         echo ready; read -r line; echo \"read $line\"
         until [ \"$stopping\" ]; do sleep 0.1; done
         sleep 1; exit 4";
     std::fs::write(folder.file("app.sh"), application).unwrap();
 
+    // The program `script` runs the command on a pseudo-terminal.
     let command = format!("exec {POSTBOX} run --migrate -- sh app.sh");
     let mut running =
         start_through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
@@ -127,6 +136,8 @@ fn on_a_terminal_a_wrapped_worker_completes_its_shutdown() {
     let worker = format!("trap 'sleep 1; {POSTBOX} publish order 1 order.last {{}} >/dev/null; exit' TERM\n{WAIT}");
     std::fs::write(folder.file("worker.sh"), worker).unwrap();
 
+    // The `echo` keeps the wrapping shell from replacing itself with the worker. That shell dies at SIGTERM and decides the
+    // exit code, while the worker still needs a second.
     let command = format!("exec {POSTBOX} run --migrate -- sh -c 'sh worker.sh; echo unreachable'");
     let mut running =
         start_through(&folder, "script", &["--quiet", "--return", "--flush", "--command", &command, "/dev/null"]);
@@ -145,6 +156,7 @@ fn without_a_terminal_the_signals_of_job_control_reach_the_application() {
     let traps = signals.map(|signal| format!("trap 'echo got {signal}' {signal}; ")).concat();
     let script = format!("{traps}trap 'exit 0' TERM; {WAIT}");
 
+    // A new session has no controlling terminal, even if the tests run on one.
     let running = start_through(&folder, "setsid", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());
     running.stdout.wait_for("ready");
     for signal in signals {
@@ -158,6 +170,7 @@ fn without_a_terminal_the_signals_of_job_control_reach_the_application() {
 #[test]
 fn nohup_also_protects_the_application() {
     let folder = printing();
+    // The script sends SIGHUP to the supervisor and to itself, and both must survive.
     let script = format!("trap 'exit 0' TERM; kill -HUP $PPID $$; {WAIT}");
 
     let running = start_through(&folder, "nohup", &[&[POSTBOX][..], &arguments(&["--migrate"], &script)].concat());

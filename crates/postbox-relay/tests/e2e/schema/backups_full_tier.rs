@@ -13,6 +13,7 @@ use postbox_testkit::brokers::mongodb::{self, Mongod};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 
 const PRINT: &str = "stream.main.sink = 'stdout'";
+/// With this configuration the relay prints no events, so the tests read them from the queue.
 const QUEUE: &str = "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'";
 
 /// An application's objects that depend on postbox's schema.
@@ -50,7 +51,7 @@ fn shell(folder: &Folder, script: &str) {
 
 #[test]
 fn postgres_continues_after_a_rebase() {
-    // Test servers of one version are copies of one cluster.
+    // Test servers of one version are copies of one cluster, so it takes two versions to get different system identifiers.
     let [old, new] = [PgVersion::V14, PgVersion::installed()].map(|version| Postgres::start(version).unwrap());
     let folder = outbox_in_use(QUEUE, &old.admin_url());
 
@@ -72,6 +73,7 @@ fn postgres_continues_after_a_rebase() {
 
     let mut applied = Vec::new();
     until("all events are applied", || {
+        // A row begins with the lease, the event's id and its type.
         for row in new.execute("postgres", "SELECT * FROM postbox.take('billing', 1)").unwrap() {
             new.execute("postgres", &format!("SELECT postbox.complete('{}')", row[0].as_ref().unwrap())).unwrap();
             applied.extend(row[2].clone());
@@ -105,6 +107,7 @@ fn postgres_is_restored_over_the_original() {
     sql("SET ROLE writer; INSERT INTO orders VALUES ('third')");
     assert_eq!(sql("SELECT event_type FROM order_events").len(), 3);
 
+    // The restore has removed `after_the_dump`. `second` was pending in the dump, so it is sent again.
     let sent = once(&folder, 0, 2).stdout;
     assert!(["second", "third"].map(|name| sent.find(name).unwrap()).is_sorted());
     folder.ok(&["check"]);
@@ -120,6 +123,7 @@ fn mariadb_gets_its_routines_and_events_back() {
     let folder = folder.env("DATABASE_URL", &new.url(""));
     publish(&folder, "third");
 
+    // By default, a dump omits routines and scheduled events. `check` exits with 3 when it finds a problem.
     assert_eq!(folder.run(&["check"]).code, Some(3));
     follow_hint(&folder, "--routines");
     follow_hint(&folder, "event inbox_expire");
@@ -159,6 +163,7 @@ fn mongodb_sends_its_documents_again_after_a_recovery() {
     let folder = folder.env("DATABASE_URL", &new);
     publish(&folder, "third");
 
+    // The checkpoint refers to the old server's oplog, which the dump lacks. So even `first` is sent again.
     follow_hint(&folder, "lost its position");
     let sent = once(&folder, 0, 3).stdout;
     assert!(["first", "second", "third"].map(|name| sent.find(name).unwrap()).is_sorted());

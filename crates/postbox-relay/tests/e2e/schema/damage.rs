@@ -66,12 +66,14 @@ impl Shop {
     fn describe(&self) -> Vec<String> {
         let mut lines = match self.server {
             Server::Postgres => {
+                // pg_dump encloses a routine's body in `$$`, or in `$_$` if the body has a dollar sign.
                 let dump = self.shell("pg_dump --schema-only \"$DATABASE_URL\"").replace("$_$", "$$");
                 let outside_bodies = dump.split("$$").step_by(2);
                 let lines = outside_bodies.flat_map(str::lines).filter(|line| !line.starts_with('\\'));
                 // A restore drops redundant parentheses, and a column that is added again comes last.
                 lines.map(|line| line.replace(['(', ')', ','], "")).collect()
             }
+            // The rows of `request_gate` belong to the schema: a migration inserts them, and requests use them as locks.
             Server::MySql => self.sql(
                 "SELECT concat_ws(' ', table_name, column_name, column_type, column_default)
                  FROM information_schema.columns
@@ -104,11 +106,13 @@ impl Shop {
         let taken = self.sql(&take);
         assert!(taken.contains(&name), "{taken:?}");
 
+        // The first column of `take` is the lease.
         self.sql(&format!("SELECT postbox.complete('{}')", taken[0]));
         assert!(self.sql(&take).is_empty());
     }
 
     fn assert_recovers_to(&self, intact: &[String]) {
+        // This fails unless `check` reports a problem, so damage cannot go unnoticed.
         follow_hints(&self.folder, |sql| {
             self.sql(sql);
         });
@@ -226,6 +230,7 @@ fn an_older_version_is_repaired_and_migrated(server: Server) {
         let version = (part.steps.len() - 1).clamp(1, 6);
         let older = Part { steps: &part.steps[..version], ..*part };
         let week = std::time::Duration::from_secs(7 * 86_400);
+        // The last argument is the retention on PostgreSQL, and the installed version (none) on MySQL.
         shop.sql(&match server {
             Server::Postgres => postbox_sources::postgres::migrate::script("postbox", &older, week).unwrap(),
             Server::MySql => postbox_sources::mysql::script(&shop.database, &older, 0),

@@ -2,6 +2,9 @@
 //!
 //! The table `cursor` has the relay's position, and `held` the events that it has passed but not published, such as dead
 //! ones. Each test in the macro runs on PostgreSQL, where `outbox.database` is `Some`, and on SQLite.
+//!
+//! `follow_hints` asserts that `postbox check` finds the damage, and follows its hints. `failed_with` asserts an exit code,
+//! which may be 0, and words on stderr. `outbox.publish` takes an event type, and always uses the same aggregate.
 
 use crate::support::hints::follow_hints;
 use crate::support::outbox::{Outbox, on_both_databases};
@@ -46,9 +49,11 @@ fn lost_versions_are_recorded_again(outbox: &Outbox) {
 fn a_deleted_held_event_frees_its_aggregate(outbox: &Outbox) {
     outbox.configure("[stream.main]\ndead = \"block\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n");
     let relay = outbox.folder.leading_relay();
+    // SQLite stores times as milliseconds since 1970.
     let never = if outbox.database.is_some() { "'2200-01-01'" } else { "7000000000000" };
 
     for state in ["'dead'".to_owned(), format!("'retry', due_at = {never}")] {
+        // No route matches `bad`, so it becomes dead and blocks its aggregate.
         outbox.publish("bad");
         let behind = outbox.publish("good");
         outbox.wait_for("waiting", 1);
@@ -86,6 +91,7 @@ fn a_dropped_outbox_is_repaired(outbox: &Outbox) {
 
 fn every_dropped_table_is_recreated(outbox: &Outbox) {
     const ALL_PARTS: [&str; 5] = ["migrate", "outbox", "inbox", "requests", "audit"];
+    // The count shows that a repair also restores what was dropped with the table, such as indexes and triggers.
     let objects = match outbox.database {
         Some(_) => {
             "SELECT count(*) FROM (SELECT FROM pg_class UNION ALL SELECT FROM pg_proc UNION ALL SELECT FROM pg_trigger) o"
@@ -117,6 +123,7 @@ fn held_events_are_sent_after_the_cursor_is_recreated(outbox: &Outbox) {
     drop_table(outbox, "cursor");
     outbox.folder.ok(&["repair", "--yes"]);
 
+    // Without a cursor, all retained events are sent again, even dead ones. The default route accepts `bad` too.
     outbox.configure("[stream.main]\ndead = \"block\"\n");
     let relay = outbox.folder.leading_relay();
     let lines = relay.stdout.wait_until(|lines| lines.len() == 2);
@@ -126,6 +133,7 @@ fn held_events_are_sent_after_the_cursor_is_recreated(outbox: &Outbox) {
 }
 
 fn pending_events_are_sent_after_the_lease_is_recreated(outbox: &Outbox) {
+    // If the stream counted as new after the repair, `begin` would skip the pending event. It must continue at its cursor.
     outbox.configure("[stream.main]\nbegin = \"now\"\n");
     let relay = outbox.folder.leading_relay();
     relay.stdout.wait_for(&outbox.publish("sent"));
@@ -139,7 +147,9 @@ fn pending_events_are_sent_after_the_lease_is_recreated(outbox: &Outbox) {
     assert!(relay.stdout.wait_until(|lines| !lines.is_empty())[0].contains(&pending));
 }
 
+/// An empty replacement would hide the rows that the renamed table still has.
 fn a_renamed_table_is_not_replaced(outbox: &Outbox) {
+    // On SQLite, the schema is a prefix of each table's name.
     let prefix = if outbox.database.is_some() { "" } else { "postbox_" };
     let pending = outbox.publish("pending");
 
@@ -154,6 +164,7 @@ fn a_renamed_table_is_not_replaced(outbox: &Outbox) {
     outbox.folder.leading_relay().stdout.wait_for(&pending);
 }
 
+/// Without the trigger, a writer could insert an id that the cursor has passed, and that event would never be sent.
 #[test]
 fn sqlite_needs_the_trigger_that_rejects_passed_ids() {
     let outbox = Outbox::sqlite();

@@ -10,6 +10,7 @@ fn script(folder: &Folder, args: &[&str]) -> String {
     folder.ok(&[&ALL_PARTS[..], &["--print"], args].concat()).stdout
 }
 
+/// The first column of the last row.
 fn value(database: &str, sql: &str) -> String {
     execute(database, sql).pop().unwrap().remove(0).unwrap()
 }
@@ -56,8 +57,10 @@ fn postgres_scripts_leave_the_tools_transaction_alone() {
            ' ', current_setting('lock_timeout'), to_regclass('postbox.outbox'), to_regrole('writer_{database}') IS NULL)"
     );
 
+    // The rollback undoes everything: the lock timeout is 0, `concat_ws` skips the missing outbox, and there is no role.
     assert_eq!(value(&database, &format!("BEGIN; {sql} ROLLBACK; {state}")), "0 t");
 
+    // The scripts create the outbox and the role, and leave the tool's own lock timeout in force.
     let in_transaction = format!("BEGIN; SET LOCAL lock_timeout = '7s'; {sql} {state}; COMMIT");
     assert_eq!(value(&database, &in_transaction), "7s postbox.outbox f");
 
@@ -86,6 +89,7 @@ fn the_writer_role_can_insert_with_returning() {
     folder.ok(&ALL_PARTS);
     execute(&database, &script(&folder, &["--roles", &format!("writer_{database},relay_{database}")]));
 
+    // Only the first column is compared: the first id or sequence number, or `t` for a newly accepted event.
     for (sql, expected) in [
         (
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'placed')
@@ -128,6 +132,7 @@ fn repair_recreates_each_overload_in_its_newest_form() {
 
     for (object, name) in [
         ("FUNCTION postbox.next_seq(text, text)", "function next_seq"),
+        // Overloads of `publish` have parameters of this domain, so they are dropped with it.
         ("DOMAIN postbox.outbox_text", "function publish"),
     ] {
         execute(&database, &format!("DROP {object} CASCADE"));
@@ -152,6 +157,7 @@ mod mysql {
     fn an_upgrade_of_the_outbox_includes_the_side_tables() {
         let server = MariaDb::shared();
         let (folder, database) = fresh();
+        // `--from` names the installed version, and 0 means that nothing is installed.
         let from = |version| folder.ok(&["migrate", "--print", "--from", version]).stdout;
         assert_eq!(from("0"), folder.ok(&["migrate", "--print"]).stdout);
         server.run("root", &from("1")).expect_err("the outbox is not installed");

@@ -54,6 +54,7 @@ fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
 
         while applied.len() < (kills + 1) * EVENTS_PER_RELAY {
             let request = requests.recv_timeout(DEADLINE).expect("an event is lost");
+            // Delivery is at least once, so only an event's first arrival counts for the order.
             if !applied.contains(&request.number) {
                 applied.push(request.number);
             }
@@ -61,6 +62,7 @@ fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
         }
 
         if kills < KILLS {
+            // The binding keeps the request open during the kill. Dropping it would answer with 503.
             let _unanswered = requests.recv_timeout(DEADLINE).unwrap();
             relay.kill();
         } else {

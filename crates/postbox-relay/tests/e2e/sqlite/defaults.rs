@@ -66,6 +66,7 @@ fn two_streams_share_the_events_and_each_ignores_the_others() {
 fn a_terminal_shows_live_counters_below_what_is_printed() {
     let folder = Folder::new();
     let relay = folder.relay_on_a_terminal(&["--demo"]);
+    // Each redraw of the status line starts with the escape sequence that erases the line, followed by the stream's name.
     let published_counts = |lines: &[String]| -> Vec<u64> {
         let text = lines.join("\n");
         let drawn = text.split("\x1b[2Kmain: ").skip(1).filter(|drawn| {
@@ -102,6 +103,7 @@ fn a_failing_stderr_is_harmless() {
     let status = folder.json(&["status", "--json"]);
     assert!(status[0]["owner"].is_null(), "the lease was handed over: {status}");
 
+    // These usage errors must keep their exit code, although their messages cannot be written.
     let wrong = folder.command(&["status", "--no-such-option"]).stderr(full()).status().unwrap();
     let failed = folder.command(&["check", "--config", "nowhere.toml"]).stderr(full()).status().unwrap();
     assert_eq!((wrong.code(), failed.code()), (Some(2), Some(2)));
@@ -217,6 +219,7 @@ fn a_backlog_is_delivered_at_startup() {
 
 #[test]
 fn events_from_memory_need_no_database() {
+    // This URL selects a source that generates 3,000 events.
     let folder = Folder::new().env("DATABASE_URL", "memory:3000");
     let relay = folder.relay(&[]);
     relay.stdout.wait_until(|lines| lines.len() == 3_000);
@@ -239,9 +242,11 @@ fn backlog_larger_than_a_pipe() -> Folder {
 fn only_a_later_second_signal_aborts_the_drain() {
     let folder = backlog_larger_than_a_pipe();
     let mut relay = folder.relay_unread();
+    // The first byte shows that the send has begun.
     relay.read_a_byte();
 
-    // `timeout` also sends two signals at once. These differ, because the kernel may merge equal ones.
+    // The command `timeout` sends two signals at once, which must count as one. These differ, because the kernel may merge
+    // equal ones.
     relay.signals(&["INT", "TERM"]);
     relay.stderr.wait_for("stopping");
     relay.stderr.wait_for("ignoring a repeated signal");
@@ -291,6 +296,8 @@ dd if=/dev/zero of=filler bs=1k 2>/dev/null || true # full again: it fails as ab
     assert!(last.contains("the disk is full") && last.contains("a relay less"), "{last}");
 }
 
+/// After the migration, every program that opens the file needs SQLite 3.38, or 3.42 with `trusted_schema=off`. If an older
+/// version wrote the file last, the migration could lock the application out, and so needs `--yes`.
 #[test]
 fn migrate_warns_before_it_changes_an_applications_file() {
     let folder = Folder::new();
@@ -300,6 +307,7 @@ fn migrate_warns_before_it_changes_an_applications_file() {
     };
 
     create();
+    // `failed_with` only checks the exit code and stderr, so this is a success with a warning.
     folder.run(&["migrate"]).failed_with(0, &["warning", "SQLite 3.38", "trusted_schema"]);
     assert!(!folder.ok(&["migrate"]).stderr.contains("warning"));
 

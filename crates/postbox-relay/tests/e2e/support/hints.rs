@@ -16,7 +16,7 @@ pub(crate) fn follow_hint(folder: &Folder, problem: &str) {
 
 /// Follows the first hint of `check` until none is left. A hint is a command, or a statement for `run_sql`. A command
 /// that fails must name the next one, and no problem may come twice.
-/// There must be at least one, so `check` cannot overlook the caller's damage.
+/// Asserts that there is at least one problem, so that the test fails if `check` overlooks the caller's damage.
 #[track_caller]
 pub(crate) fn follow_hints(folder: &Folder, run_sql: impl Fn(&str)) {
     let mut followed = Vec::new();
@@ -29,6 +29,7 @@ pub(crate) fn follow_hints(folder: &Folder, run_sql: impl Fn(&str)) {
         if let Some(start) = hint.find("ALTER TABLE") {
             run_sql(&hint[start..]);
         } else {
+            // A command in backticks ends at the closing one. Any other command runs to the end of the hint.
             let command = hint.split_once("`postbox ").or(hint.split_once("postbox "));
             let (_, command) = command.unwrap_or_else(|| panic!("no command: {problem}"));
 
@@ -45,6 +46,7 @@ pub(crate) fn follow_hints(folder: &Folder, run_sql: impl Fn(&str)) {
 /// The first failure, or else the first warning that advises a repair or a migration, with its hint.
 fn first_problem(folder: &Folder) -> Option<String> {
     let check = folder.run(&["check"]);
+    // `check` prints a hint on an indented line of its own. Join it to its problem.
     let report = check.stdout.replace("\n      hint: ", "; hint: ");
 
     let failure = report.lines().find(|line| line.starts_with("FAIL"));

@@ -6,6 +6,7 @@ use crate::support::postgres::{execute, migrated};
 use serde_json::Value;
 use std::collections::HashSet;
 
+/// Its relays get a long lease, because a short one can expire on a busy machine, which sends events twice.
 pub(crate) struct Outbox {
     pub(crate) folder: Folder,
     /// The name of the PostgreSQL database, or `None` on SQLite.
@@ -24,7 +25,7 @@ impl Outbox {
         Outbox { folder, database: None }
     }
 
-    /// See [`lease::SHORT`].
+    /// For tests that wait for the lease to expire, or for a renewal, at which a relay notices admin operations.
     pub(crate) fn with_short_lease(self) -> Outbox {
         Outbox { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
@@ -33,7 +34,7 @@ impl Outbox {
         std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
     }
 
-    /// Runs statements that name tables as `postbox.outbox`.
+    /// Runs statements that name tables as `postbox.outbox`. On SQLite, which has no schemas, that becomes `postbox_outbox`.
     pub(crate) fn sql(&self, sql: &str) {
         match &self.database {
             Some(database) => {
@@ -55,7 +56,7 @@ impl Outbox {
         rusqlite::Connection::open(self.folder.file("postbox.db")).unwrap()
     }
 
-    /// Publishes an event of the aggregate order/1, and returns its id.
+    /// Publishes an event of the aggregate order/1 with the payload `0`, and returns its id.
     pub(crate) fn publish(&self, event_type: &str) -> String {
         self.folder.ok(&["publish", "order", "1", event_type, "0"]).stdout.trim().to_owned()
     }
@@ -65,7 +66,7 @@ impl Outbox {
         until(&format!("{count} is {value}"), || self.folder.json(&["status", "--json"])[0][count] == value);
     }
 
-    /// Asserts that `postbox check` fails, and prints all of these words.
+    /// Asserts that `postbox check` finds a problem, which is exit code 3, and prints all of these words.
     pub(crate) fn check_reports(&self, words: &[&str]) {
         let check = self.folder.run(&["check"]);
         let has_all_words = words.iter().all(|word| check.stdout.contains(word));

@@ -41,6 +41,7 @@ impl Terminal {
     pub(crate) fn start(&self, commands: &str) -> Running {
         let (setup, last) = commands.trim_end().rsplit_once('\n').unwrap_or(("", commands));
 
+        // `exec` replaces the shell with the command, and `env` lets that command begin with variable assignments.
         let mut shell = self.shell(&format!("{setup}\nexec env {last}"));
         shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Running::new(shell.spawn().unwrap())
@@ -66,7 +67,7 @@ impl Terminal {
             .replace("localhost/shop?user=shop", &format!("127.0.0.1:{port}/{database}?user={database}"));
 
         let mut shell = toolchains::shell(&format!("PATH=\"$PWD/.bin:$PATH\"\n{commands}"));
-        // A terminal shows each line at once.
+        // Python buffers its output to a pipe, whereas a real terminal would show each line at once.
         shell.current_dir(self.folder.path()).env("PACKAGES", &self.packages).env("PYTHONUNBUFFERED", "1");
         shell
     }

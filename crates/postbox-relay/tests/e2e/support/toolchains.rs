@@ -38,6 +38,7 @@ pub(crate) fn run(shell: &mut Command) -> String {
 pub(crate) fn split(command: &str) -> (String, &str) {
     let (setup, start) = command.rsplit_once(" && ").unwrap_or(("true", command));
     let (build, start) = match start {
+        // With `exec.skip`, Maven downloads the plugin but does not start the service.
         "mvn compile exec:java" => ("mvn compile exec:java -Dexec.skip", "mvn exec:java"),
         "cargo run" => ("cargo build", start),
         _ => ("true", start),

@@ -70,7 +70,7 @@ impl Writer {
     }
 
     /// Stops the writer, and waits until the relays have printed every committed event. Asserts that each aggregate's
-    /// first deliveries are in order.
+    /// first deliveries are in order. The outputs in `stdout` are concatenated, so list them in the order of delivery.
     pub(crate) fn assert_all_delivered(self, stdout: &[&Lines]) {
         self.stop.store(true, SeqCst);
         self.thread.join().unwrap();
@@ -84,6 +84,8 @@ impl Writer {
             missing.is_empty()
         });
 
+        // Delivery is at least once, so repeats are skipped. The payloads are padded with zeros, so they sort correctly
+        // as text.
         let mut seen_ids = BTreeSet::new();
         let mut last_by_aggregate = BTreeMap::new();
         for line in printed().iter().filter(|line| line.contains("order.moved")) {

@@ -32,6 +32,7 @@ fn no_event_is_lost_with_a_connection(shop: &Shop) {
             let others = "FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
             shop.sql(&format!("SELECT pg_terminate_backend(pid) {others}"));
         }
+        // The relay acquires the lease once at its start, and once more after each kill.
         relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("lease acquired")).count() > n);
     }
 
@@ -51,12 +52,15 @@ fn a_dropped_column_stops_the_stream(shop: &Shop) {
     relay.stderr.wait_for("the column for aggregate_id was dropped or renamed");
     shop.check(3, &["the column for aggregate_id was dropped or renamed"]);
 
+    // The relay detects columns by their usual names. `entity_id` is one for the aggregate's id, and `owner_id` is not.
     shop.sql("ALTER TABLE outbox RENAME COLUMN owner_id TO entity_id");
     assert_eq!(names(&relay, 2), "a1 a2", "another usual name continues the stream");
     relay.stop();
 }
 
 fn only_unreadable_rows_become_dead(shop: &Shop) {
+    // This expression fails only for the type `secret`: on MySQL with a subquery of two rows, on PostgreSQL with a cast.
+    // PostgreSQL's error quotes the value, which must not reach `last_error`.
     let parsed = if shop.is_mysql {
         "(SELECT 1 UNION SELECT 2 WHERE event_type = 'secret')"
     } else {
@@ -90,6 +94,7 @@ fn only_unreadable_rows_become_dead(shop: &Shop) {
 }
 
 fn a_marker_without_effect_stops_the_stream(shop: &Shop) {
+    // `done_set` replaces the assignment that marks a row. This one leaves `published_at` NULL, so the row stays pending.
     shop.install("done_set = 'attempt_count = 1'", "");
     let relay = shop.folder.leading_relay();
     shop.insert("a1");
@@ -108,6 +113,7 @@ fn a_marker_without_effect_stops_the_stream(shop: &Shop) {
 fn a_held_row_can_be_removed_by_hand(shop: &Shop) {
     shop.install("", "dead = 'block'");
     shop.insert("a1 a2 a3 b1 b2");
+    // Without a type, `a1` and `b1` become dead. The other three events wait behind them.
     shop.sql("UPDATE outbox SET event_type = NULL WHERE id IN (1, 4)");
     let relay = shop.folder.leading_relay();
     shop.wait_for_status("waiting", 3);
@@ -129,6 +135,7 @@ fn a_held_row_can_be_removed_by_hand(shop: &Shop) {
 
 fn progress_is_never_applied_to_another_table_or_stream(shop: &Shop) {
     shop.install("", "");
+    // The first run stores which table the stream `main` reads.
     shop.folder.leading_relay().stop();
 
     shop.sql("CREATE TABLE other (id serial PRIMARY KEY, payload text, sent boolean)");
@@ -136,6 +143,7 @@ fn progress_is_never_applied_to_another_table_or_stream(shop: &Shop) {
     shop.check(3, &["its progress does not apply to"]);
     shop.folder.run_relay(&[]).failed_with(1, &["its progress does not apply to", "other"]);
 
+    // Two streams with the same done marker would take rows from each other, so the old one must be retired first.
     shop.write_config("source.type = 'table'\nsource.table.name = 'outbox'\nstream.renamed.sink = 'stdout'");
     shop.folder.run_relay(&[]).failed_with(1, &["postbox retire main"]);
 
@@ -164,6 +172,7 @@ fn the_printed_grants_suffice_and_hidden_rows_are_an_error() {
         relay.check(0, &["privileges"]);
         assert_eq!(relay.relay_once(1).len(), 1);
 
+        // The policy hides the rows of other aggregates from the relay's role, which would skip them without noticing.
         relay.sql(
             "ALTER TABLE outbox ENABLE ROW LEVEL SECURITY; CREATE POLICY only_a ON outbox USING (aggregate_id = 'a')",
         );

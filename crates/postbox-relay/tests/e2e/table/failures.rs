@@ -24,7 +24,7 @@ on_both_servers! {
 /// Starts a webhook receiver. Returns the keys of a stream that sends to it, and the head and body of each request.
 ///
 /// The receiver rejects the body `13` once with a retryable error, and after that with a permanent one, except at `/dead`.
-/// It never answers the body `666`.
+/// It never answers the body `666`. `keys` is further TOML, in which `URL` stands for the receiver's address.
 pub(crate) fn receiver(keys: &str) -> (String, Receiver<(String, String)>) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -70,9 +70,11 @@ fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
     shop.insert("b1 a13 a2");
 
     let relay = shop.folder.leading_relay();
+    // The five requests are `b1`, two attempts of `a13`, its dead letter, and `a2`.
     let mut received = Vec::from_iter((0..5).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
     let dead_letter = received.iter().position(|(head, _)| head.starts_with("post /dead")).unwrap();
     let (head, body) = received.remove(dead_letter);
+    // The dead letter's headers have the error and the row's id. `a13` is the second row.
     assert!(body == "13" && ["413", "outbox_id: 2"].iter().all(|word| head.contains(word)), "{head}");
 
     let bodies_of_a = received.iter().map(|(_, body)| body).filter(|body| *body != "1");
@@ -86,6 +88,7 @@ fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
 
 /// A crash stores no failure for the event, so the relay's lease row must identify it by its key.
 fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
+    // The send of `666` must not time out, so that it is in flight at each kill, as if it had crashed the relay.
     let (stream, requests) = receiver("[relay]\nsend_timeout = '1h'");
     shop.install("", &stream);
     shop.insert("a1 b666 c1");
@@ -102,6 +105,7 @@ fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
     }
 
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
+    // An event becomes dead after three crashes in which it was the only one in flight.
     assert!(shop.sql("SELECT last_error FROM outbox WHERE id = 2").contains("3 times"));
     relay.stop();
 }

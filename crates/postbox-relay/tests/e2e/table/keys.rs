@@ -35,6 +35,8 @@ fn suggested_sql(output: &str) -> &str {
 #[test]
 fn an_event_store_that_is_replaced_stops_the_stream() {
     let shop = event_store("");
+    // `LIKE` gives the copy of an identity column a new sequence, so the new table's positions start over at 1. The
+    // copy of a serial column shares the old sequence, as in the next test.
     shop.sql("ALTER TABLE outbox ALTER id DROP DEFAULT; DROP SEQUENCE outbox_id_seq");
     shop.sql("ALTER TABLE outbox ALTER id ADD GENERATED ALWAYS AS IDENTITY");
 
@@ -44,6 +46,7 @@ fn an_event_store_that_is_replaced_stops_the_stream() {
 
     shop.sql("ALTER TABLE outbox RENAME TO outbox_2025; CREATE TABLE outbox (LIKE outbox_2025 INCLUDING ALL)");
     shop.insert("b1 b2 b3 b4");
+    // Waits until `/readyz` reports the reason `database` with these words.
     not_ready(&relay, "database", &["was replaced by another table", "postbox rebase"]);
 
     shop.folder.ok(&["rebase", "--yes"]);
@@ -61,6 +64,7 @@ fn a_replaced_table_that_keeps_its_sequence_only_has_to_be_empty() {
     shop.insert("a3");
 
     let hint = shop.check(3, &["1 unsent rows are left in public.outbox_2025"]);
+    // The hint's SQL moves `a2` from the old table into the new one.
     shop.sql(suggested_sql(&hint));
     assert_eq!(names(&shop.folder.leading_relay(), 2), "a2 a3");
 }
@@ -68,6 +72,7 @@ fn a_replaced_table_that_keeps_its_sequence_only_has_to_be_empty() {
 #[test]
 fn a_row_that_is_inserted_after_its_gap_was_closed_is_still_sent() {
     let shop = event_store("sequence = 'outbox_id_seq'");
+    // This warning describes the case below: a writer draws its position before the transaction that inserts the row.
     shop.check(0, &["sequence is set by hand"]);
     let relay = shop.folder.leading_relay();
     let insert = |position: &str, payload: u32| {
@@ -77,6 +82,7 @@ fn a_row_that_is_inserted_after_its_gap_was_closed_is_still_sent() {
         ));
     };
 
+    // Positions 1 and 2 stay unused, and `b1` gets 3. A checkpoint of 3 shows that the relay has stopped waiting for them.
     let positions = [(); 2].map(|()| shop.sql("SELECT nextval('outbox_id_seq')"));
     shop.insert("b1");
     until("the gap is closed", || shop.sql("SELECT checkpoint FROM postbox.table_lease") == "3");
@@ -117,7 +123,8 @@ fn a_relay_that_starts_during_a_rebase_uses_the_new_ids() {
     shop.sql("TRUNCATE outbox RESTART IDENTITY");
     shop.insert("b1");
 
-    // These are the writes of 0.4.0's `postbox rebase`. The lock stops the relay after it has read the old namespace.
+    // These are the writes of 0.4.0's `postbox rebase`, which replaces the namespace from which event ids are derived. The
+    // prepared transaction keeps its lock, and so stops the relay after it has read the old namespace.
     shop.sql(&format!(
         "BEGIN;
          LOCK postbox.table_lease IN EXCLUSIVE MODE;
@@ -152,6 +159,8 @@ fn a_new_event_in_the_mysql_outbox_does_not_inherit_a_dead_ones_state() {
             relay.take().unwrap().stop();
         }
 
+        // `TRUNCATE` restarts the keys, so `a1` gets the dead event's key. Neither that state nor a discard may apply
+        // to `a1`.
         shop.sql("TRUNCATE outbox");
         shop.insert("a1 a2");
         if !keeps_running {
@@ -173,6 +182,7 @@ fn a_mysql_table_that_is_swapped_away_with_unsent_rows_stops_the_stream() {
     shop.insert("a2 a3");
 
     wait_for_the_next_second(&shop);
+    // The new table's keys start above the old ones, so the unsent rows are the only problem.
     shop.sql("CREATE TABLE fresh LIKE outbox; ALTER TABLE fresh AUTO_INCREMENT = 10");
     shop.sql("RENAME TABLE outbox TO former, fresh TO outbox");
     shop.folder.run_relay(&[]).failed_with(1, &["2 unsent rows are left in", "`former`"]);
@@ -196,6 +206,8 @@ fn two_mysql_outboxes_that_are_altered_together_are_not_taken_for_a_swap() {
     }
 
     shop.insert("a1");
+    // `FORCE` rebuilds both tables, which gives them new creation times, as a swap would. The relay now reads `twin`.
+    // It must accept the unsent row in `outbox`, because that table belongs to another stream.
     shop.sql("ALTER TABLE outbox FORCE; ALTER TABLE twin FORCE");
     crate::relay::once::once(&shop.folder, 0, 0);
 }
@@ -205,6 +217,9 @@ fn an_archive_beside_an_altered_mysql_table_is_not_taken_for_a_swap() {
     let shop = Shop::mysql();
     shop.install("", "");
     shop.insert("a1");
+    // The archive keeps an unsent copy of `a1`, and is no older than the rebuilt outbox, so it resembles a swapped-out
+    // table. The first relay records the archive's creation time, and the second must ignore it because that time is
+    // unchanged.
     shop.sql("ALTER TABLE outbox FORCE; CREATE TABLE archive AS SELECT * FROM outbox");
     shop.relay_once(1);
 
@@ -214,7 +229,7 @@ fn an_archive_beside_an_altered_mysql_table_is_not_taken_for_a_swap() {
     shop.relay_once(1);
 }
 
-/// Creation times have whole seconds.
+/// The relay detects a swap by a change in the table's creation time, which has only whole seconds.
 fn wait_for_the_next_second(shop: &Shop) {
     let is_old =
         "SELECT max(create_time) < current_timestamp FROM information_schema.tables WHERE table_schema = database()";

@@ -44,6 +44,7 @@ fn common_shapes() -> [Shape; 5] {
                  created_at timestamptz DEFAULT now(), published_at timestamptz",
             ),
             row: format!("(payload, id, aggregate_id, event_type) VALUES ('7', '{UUID}', '{UUID}', 'placed')"),
+            // Without a column for the aggregate type, the table's name takes its place.
             destination: "shape_0",
             key: UUID,
             order: "order: approximate, by created_at",
@@ -87,6 +88,7 @@ fn common_shapes() -> [Shape; 5] {
             ),
             row: "(payload, topic) VALUES ('7', 'placed')".into(),
             destination: "placed",
+            // Without an aggregate id, each row is its own aggregate, and its id is the key.
             key: "1",
             order: "order: none",
         },
@@ -112,6 +114,8 @@ fn common_shapes_need_only_the_name(shop: &Shop) {
         let received = ["destination", "aggregate_id", "type", "payload"].map(|name| &message[name]);
         assert_eq!(json!(received), json!([destination, key, "placed", 7]), "shape {n}");
 
+        // A UUID becomes the event's id. For any other id, the relay derives one and sends the original in `outbox_id`.
+        // `state` must find the event by either id.
         let has_uuid = row.contains(UUID);
         let row_id = if has_uuid { UUID } else { "1" };
         let sent_row_id = if has_uuid { &message["id"] } else { &message["headers"]["outbox_id"] };
@@ -143,6 +147,7 @@ fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
 
     for (keys, words) in [
         ("name = 'outbox_events'", &["does not exist", "similar name"][..]),
+        // A bare word names a column, so the hint shows the SQL quotes that a constant needs.
         ("aggregate_type = 'order'", &["is not one of its columns", "\"'order'\""]),
         ("aggregate_id = 'lower(nothing)'", &["aggregate_id: ", "nothing"]),
         ("created_at = 'event_type'", &["must be a timestamp"]),
@@ -187,6 +192,7 @@ fn flags_and_statuses_mark_rows(shop: &Shop) {
     shop.configure("done_value = 'SENT'", "");
     shop.folder.ok(&["migrate"]);
 
+    // Without `pending_values`, only the column's default, `NEW`, counts as pending.
     shop.check(0, &["will not be sent: FAILED (1)", "no creation time"]);
     assert_eq!(shop.relay_once(1).len(), 1);
     assert_eq!(["1", "2", "3"].map(|id| shop.state(id)), ["published", "published", "skipped"]);
@@ -272,6 +278,7 @@ fn a_status_must_fit_its_column(shop: &Shop) {
     assert_eq!(shop.relay_once(1).len(), 1);
 }
 
+/// Hibernate's `@Lob` stores the payload as a large object, and puts only its id into the column.
 #[test]
 fn a_large_object_is_not_sent_as_its_number() {
     let shop = Shop::postgres();
@@ -292,6 +299,7 @@ fn a_large_object_is_not_sent_as_its_number() {
 fn a_large_object_in_a_text_column_is_reported() {
     let shop = Shop::postgres();
     shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload text, sent boolean)");
+    // None of these is a large object's id. The first number is even too large for an `oid`, which must not fail the check.
     shop.sql("INSERT INTO outbox VALUES (1, '99999999999', true), (2, '20000', true), (3, '{}', true)");
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
@@ -318,6 +326,8 @@ fn a_due_time_without_a_zone_is_not_guessed() {
         shop.database
     ));
 
+    // The empty value leaves `available_at` unmapped. Once it is mapped, `time_zone` is required: read as Tokyo time, the
+    // first row would be due already, and would be sent two hours early.
     shop.configure("available_at = ''", "");
     shop.folder.ok(&["migrate"]);
     shop.check(0, &["warning: the times in published_at have no zone"]);
@@ -362,6 +372,7 @@ fn foreign_headers_arrive(shop: &Shop) {
 
     let mut headers = shop.relay_once(1)[0]["headers"].take();
     headers.as_object_mut().unwrap().remove("event_id").unwrap();
+    // A header that collides with the envelope's gets the prefix `row_`. Nulls are omitted, and other values are text.
     let expected = json!({
         "aggregate_type": "order", "event_type": "order.placed", "row_Aggregate-Type": "Order", "row_event_type": "Placed",
         "outbox_id": "1", "retries": "3", "tags": "[true]", "ce_id": "x",

@@ -51,6 +51,7 @@ struct Shop {
 }
 
 impl Shop {
+    /// The lease is long because a short one can expire on a busy machine, and the relay would then send events twice.
     fn postgres() -> Shop {
         let (folder, database) = fresh();
         Shop { folder: folder.env(lease::VARIABLE, lease::LONG), database, is_mysql: false }
@@ -81,7 +82,7 @@ impl Shop {
         Shop { folder: self.folder.env("DATABASE_URL", &url), ..self }
     }
 
-    /// See [`lease::SHORT`].
+    /// For tests that wait for the lease to expire, or for a renewal, at which the relay notices admin operations.
     fn with_short_lease(self) -> Shop {
         Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
@@ -102,12 +103,14 @@ impl Shop {
         ];
         let sql = mysql_spellings.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
 
+        // These modes make MySQL treat double quotes, invalid values and backslashes as PostgreSQL does.
         let settings = "SET NAMES utf8mb4, sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES'";
         let output = MariaDb::shared().run("root", &format!("USE {}; {settings}; {sql}", self.database)).unwrap();
         output.split(['\t', '\n']).next().unwrap().to_owned()
     }
 
-    /// `table` has further keys of `[source.table]`, and `stream` those of a stream that prints.
+    /// `table` has further keys of `[source.table]`, and `stream` those of `[stream.main]`. Unless they say otherwise, the
+    /// relay reads the table `outbox` and prints to stdout.
     fn configure(&self, table: &str, stream: &str) {
         let sink = if stream.contains("sink =") { "" } else { "sink = \"stdout\"" };
         let name = if table.contains("name =") { "" } else { "name = \"outbox\"" };
@@ -135,6 +138,7 @@ impl Shop {
         self.sql(&format!("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES {rows}"));
     }
 
+    /// `count` names a field of `postbox status --json`, such as `pending`.
     fn wait_for_status(&self, count: &str, value: u64) {
         until(&format!("{count} is {value}"), || self.folder.json(&["status", "--json"])[0][count] == value);
     }

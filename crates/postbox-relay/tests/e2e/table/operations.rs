@@ -44,6 +44,7 @@ fn a_standby_takes_over(shop: &Shop) {
     second.stop();
 
     shop.insert("a3 a4");
+    // Row 4 is `a3`, because the dead row took id 3. The expected age allows ten minutes for a slow test.
     shop.sql("UPDATE outbox SET created_at = now() - interval '2' hour WHERE id = 4");
     let status = shop.folder.run(&["status", "--json"]).stdout.parse::<serde_json::Value>().unwrap()[0].take();
     assert_eq!(json!([status["pending"], status["owner"]]), json!([2, null]));
@@ -69,12 +70,14 @@ fn events_are_listed_discarded_and_replayed(shop: &Shop) {
     assert_eq!(states(&[]), "dead published published waiting");
     assert_eq!(states(&["--aggregate", "order/a", "--type", "order.*", "--since", "1h"]), "dead waiting");
     assert_eq!(states(&["--state", "dead,published", "--aggregate", "order"]), "dead published published");
+    // No event is an hour old. The rows' type is `order.placed`, which `_` must not match as it would in SQL's LIKE.
     assert_eq!(states(&["--until", "1h"]), "");
     assert_eq!(states(&["--type", "order_placed"]), "");
     assert_eq!(states(&["--state", "pending"]), "");
 
     shop.folder.ok(&["events", "discard", "1", "--yes", "--why", "it's wrong"]);
     assert_eq!(names(&relay, 3), "b1 b2 a2");
+    // The discarded row is marked as published too.
     shop.wait_for_sql("SELECT count(published_at) FROM outbox", "4");
     let trace = &shop.folder.json(&["trace", "1", "--json"])[0];
     assert!(trace["state"] == "discarded" && trace["operator"].as_str().unwrap().ends_with("it's wrong"), "{trace}");
@@ -100,6 +103,7 @@ fn deleted_rows_cannot_be_replayed(shop: &Shop) {
     shop.insert("a1 a2");
     shop.sql("UPDATE outbox SET published_at = now() WHERE id = 1");
 
+    // Row 2 is sent and deleted. Row 1 was never pending, so it stays.
     assert_eq!(shop.relay_once(1)[0]["payload"], 2);
     assert_eq!(shop.sql("SELECT sum(id) FROM outbox"), "1");
 
@@ -111,6 +115,7 @@ fn deleted_rows_cannot_be_replayed(shop: &Shop) {
 fn retention_is_off_until_it_is_configured(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1 a2 b1 c1");
+    // All rows are old. Rows 1 and 2 were published long ago, row 3 loses its type and becomes dead, and row 4 is sent.
     shop.sql(
         "UPDATE outbox SET created_at = now() - interval '30' day, event_type = CASE WHEN id <> 3 THEN event_type END",
     );
@@ -138,6 +143,7 @@ fn nothing_is_deleted_before_a_second_stream_has_sent_it(shop: &Shop) {
     shop.configure("done = 'delete'\npending = 'true'", "");
     shop.folder.run_relay(&[]).failed_with(1, &["deletes rows that the other may not have sent"]);
 
+    // Both rows are now old enough for the retention of `main`, but `audit` has not sent row 2, so that one must stay.
     shop.sql("UPDATE outbox SET published_at = now() - interval '30' day");
     shop.configure("delete_after = '7d'", "");
     let relay = shop.folder.leading_relay();
@@ -152,11 +158,13 @@ fn a_dead_event_halts_the_stream(shop: &Shop) {
 
     let relay = shop.folder.leading_relay();
     let status = || shop.folder.run(&["status", "--json"]).stdout.parse::<serde_json::Value>().unwrap()[0].take();
+    // The relay of a halted stream releases its lease.
     until("the stream halts", || status()["dead"] == 1 && status()["owner"].is_null());
 
     shop.insert("b1");
     assert_eq!(status()["pending"], 1);
 
+    // Deleting the dead row ends the halt.
     shop.sql("DELETE FROM outbox WHERE id = 1");
     assert_eq!(names(&relay, 1), "b1");
     relay.stop();
@@ -169,6 +177,7 @@ fn an_event_store_is_never_written_and_serves_several_streams() {
     shop.sql(OUTBOX);
     shop.insert("a1 a2 b1");
     shop.sql("UPDATE outbox SET headers = '1' WHERE id = 3");
+    // `xmin` and `xmax` also reveal a row lock, or an update that changes no value.
     let contents = "SELECT string_agg(xmin::text || xmax::text || outbox::text, ' ' ORDER BY id) FROM outbox";
     let before = shop.sql(contents);
 
@@ -187,6 +196,7 @@ fn an_event_store_is_never_written_and_serves_several_streams() {
         let traces = shop.folder.json(&["trace", id, "--json"]);
         json!(Vec::from_iter(traces.as_array().unwrap().iter().map(|trace| trace["state"].clone())))
     };
+    // There is one state per stream. `new` begins now, so it skips the existing rows.
     until("both streams exist", || states("3") == json!(["dead", "skipped"]));
 
     shop.folder.ok(&["events", "discard", "3", "--yes"]);
@@ -219,6 +229,7 @@ fn mysql_has_an_outbox_of_its_own() {
     let headers =
         json!({ "event_id": id.trim(), "event_type": "order.placed", "aggregate_type": "order", "tenant": "7" });
     assert_eq!(messages[0]["headers"], headers);
+    // The first heartbeat is written at startup. The retention of one second then removes both rows.
     assert_eq!(messages[1]["type"], "postbox.heartbeat");
     shop.wait_for_sql("SELECT count(*) FROM outbox", "0");
     relay.stop();
@@ -241,10 +252,12 @@ fn unsupported_table_settings_are_refused() {
     let printing = format!("{table}stream.main.sink = 'stdout'\n");
 
     for (config, words) in [
+        // Without a sink, the fallback to stdout would use up the application's real events.
         (table.into(), &["would be printed and marked as published", "\"stdout\""][..]),
         ("source.type = 'table'".into(), &["no table [source.table]"]),
         ("source.table.name = 'outbox'".into(), &["is not used", "type = \"table\""]),
         (format!("{printing}stream.main.shards = 2"), &["only one shard"]),
+        // The done marker alone says what is sent. So there is no position to begin at, and two streams cannot share it.
         (format!("{printing}stream.main.begin = 'now'"), &["sends every pending row"]),
         (format!("{printing}stream.audit.sink = 'stdout'"), &["would never reach the other"]),
         (format!("{printing}source.archive = '.'"), &["cannot archive"]),
@@ -261,7 +274,7 @@ on_both_servers!(an_erasure_clears_errors_and_leaves_the_table);
 fn an_erasure_clears_errors_and_leaves_the_table(shop: &Shop) {
     shop.install("", "routes = [{ event_type = 'other', topic = 'other' }]");
     shop.insert("a1 b1");
-    // `postbox relay --once` must exit with 3, and print no event.
+    // No route matches, so both events become dead with an error. `postbox relay --once` must exit with 3, and print none.
     crate::relay::once::once(&shop.folder, 3, 0);
 
     let preview = crate::commands::erase::erase(&shop.folder, "order/a", &["--dry-run"]);
@@ -273,5 +286,6 @@ fn an_erasure_clears_errors_and_leaves_the_table(shop: &Shop) {
     assert_eq!(listed[0]["state"], "discarded");
     assert_eq!(listed[0]["error"], serde_json::Value::Null);
     assert_eq!(shop.sql("SELECT count(*) FROM outbox"), "2");
+    // `b1` belongs to another aggregate, and is still dead.
     assert_eq!(shop.folder.json(&["status", "--json"])[0]["dead"], 1);
 }

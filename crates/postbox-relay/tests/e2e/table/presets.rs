@@ -15,7 +15,7 @@ struct Fixture {
     is_event_store: bool,
     /// The keys that are needed besides `preset`.
     keys: String,
-    /// A line of the preview if the sink is RabbitMQ.
+    /// A line of the sample message that `postbox check` prints if the sink is RabbitMQ.
     on_rabbitmq: Option<String>,
     sql: String,
     /// A JSON list. A message can have further members, except those that are null here.
@@ -67,6 +67,7 @@ fn assert_delivers(shop: &Shop, preset: &str) {
     shop.check(0, &[&format!("preset {preset}: "), "would become this message"]);
     let expected: Vec<Value> = serde_json::from_str(&fixture.messages).unwrap();
     let relay = shop.folder.leading_relay();
+    // `messages` waits for at least this many. The second call, once nothing is pending, also sees any surplus.
     messages(&relay, expected.len());
     shop.wait_for_status("pending", 0);
     let sent = messages(&relay, expected.len());
@@ -111,16 +112,19 @@ fn a_library_table_is_not_read_by_its_names_alone() {
     let shop = Shop::postgres();
     let fixture = Fixture::install(&shop, "pg-transactional-outbox");
 
+    // Without a preset or a mapping, the table is refused, because the library's rows follow rules of their own.
     shop.configure("", "");
     shop.check(3, &["has the columns of pg-transactional-outbox", "preset = \"pg-transactional-outbox\""]);
     shop.folder.run_relay(&[]).failed_with(1, &["has the columns of"]);
 
+    // A mapping by hand reduces that to a warning, which `preset = 'none'` silences.
     shop.configure("payload = 'payload'", "");
     shop.check(0, &["warning: the table has the columns of"]);
 
     shop.configure("preset = 'none'", "");
     assert!(!shop.check(0, &["1 row (up to ", "would not, because of abandoned_at"]).contains("has the columns of"));
 
+    // Explicit keys override the preset. The fixture's pending row is sent and deleted, but its abandoned row must stay.
     fixture.configure(
         &shop,
         "payload = 'payload'\ndone = 'delete'\npending = 'processed_at IS NULL'",
@@ -135,6 +139,8 @@ fn a_preset_that_does_not_fit_is_refused() {
     let shop = Shop::postgres();
     shop.install("", "");
 
+    // A typo, an event store's preset and an unsupported library are configuration errors, with exit code 2. `cap` is
+    // valid, but this table lacks its columns.
     for (preset, code, words) in [
         ("kap", 2, "use one of axon"),
         ("marten", 2, "type = \"event_store\""),
@@ -151,6 +157,7 @@ fn tables_that_hold_no_messages_are_refused_with_the_reason() {
     let shop = Shop::postgres();
     shop.install("", "");
 
+    // These are the columns of Wolverine, NServiceBus and Gruelbox's transaction-outbox.
     for (columns, reason) in [
         (
             "owner_id int, destination text, deliver_by timestamptz, body bytea, message_type text",
@@ -171,6 +178,7 @@ fn tables_that_hold_no_messages_are_refused_with_the_reason() {
 #[test]
 fn the_printed_grants_cover_large_objects_and_sequences() {
     let shop = Shop::postgres();
+    // Axon's table keeps its payloads in large objects, and takes its positions from a sequence.
     Fixture::install(&shop, "axon");
 
     let role = format!("relay_{}", shop.database);
@@ -190,6 +198,7 @@ fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
     use lapin::types::AMQPValue;
     let shop = Shop::postgres();
     let exchange = format!("Axon.{}", shop.database);
+    // `destination` is an SQL expression, so a constant needs the inner quotes.
     let keys = format!("destination = \"'/exchanges/{exchange}'\"");
     Fixture::install(&shop, "axon").configure(&shop, &keys, &on_rabbitmq());
     shop.check(3, &[&format!("the exchange \"{exchange}\" does not exist")]);
@@ -205,12 +214,14 @@ fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
             .await
             .unwrap();
 
+        // A relay that sends to a broker prints no messages.
         shop.relay_once(0);
         let mut numbers = Vec::new();
         while let Some(message) = channel.basic_get(name.into(), Default::default()).await.unwrap() {
             let headers = message.properties.headers().clone().unwrap();
             numbers.extend(headers.inner().get("axon-message-aggregate-seq").cloned());
         }
+        // The fixture's first event has the sequence number 4. Its second belongs to no aggregate, and lacks the header.
         assert_eq!(numbers, [AMQPValue::LongLongInt(4)]);
     });
 }
@@ -227,6 +238,7 @@ fn kafka_gets_an_integer_header_as_eight_bytes() {
     let keys = format!("destination = \"'{}'\"\nfilter = 'global_index = 1'", shop.database);
 
     let fixture = Fixture::install(&shop, "axon");
+    // The preset's messages depend on the sink, so one source cannot serve both Kafka and stdout.
     fixture.configure(&shop, &keys, &format!("{stream}\n[stream.other]\nsink = 'stdout'"));
     shop.check(3, &["other messages for each kind of broker"]);
 
@@ -242,6 +254,7 @@ fn kafka_gets_an_integer_header_as_eight_bytes() {
 
     let record = consumer.poll(crate::support::harness::DEADLINE).unwrap().unwrap();
     let header = |name| record.headers().unwrap().iter().find(|header| header.key == name).unwrap().value.unwrap();
+    // The fixture's first row has the sequence number 4, and the time 2026-01-02T03:04:05.678Z.
     assert_eq!(header("axon-message-aggregate-seq"), 4_i64.to_be_bytes());
     assert_eq!(header("axon-message-timestamp"), 1_767_323_045_678_i64.to_be_bytes());
 }
@@ -253,5 +266,7 @@ fn djangos_routing_key_can_have_a_slash(shop: &Shop) {
     shop.sql("UPDATE published SET destination = '/exchange/a%2Fb/c%2Fd'");
     fixture.configure(shop, "", "sink = 'rabbitmq'\nrabbitmq.url = 'amqp://127.0.0.1:1'");
 
+    // The library stores STOMP destinations, which escape every slash in a name. postbox escapes only those of the exchange.
+    // The check fails because no broker listens, but it still prints the sample message.
     shop.check(3, &["destination: /exchanges/a%2Fb/c/d"]);
 }

@@ -55,6 +55,7 @@ impl Library {
     }
 
     fn start(&self, mode: &str) -> Running {
+        // `exec` replaces the shell, so that killing this process ends the program itself.
         let mut shell = toolchains::shell(&format!("exec {} {mode}", self.program));
         shell.current_dir(self.folder.path()).envs(self.environment.iter().cloned());
         Running::new(shell.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
@@ -110,6 +111,7 @@ fn full_tier_watermill_reads_what_its_forwarder_publisher_wrote() {
             assert_eq!(received["metadata"][name], *value, "{name}");
         }
     }
+    // The loop above would also pass if the program had written no metadata.
     assert_eq!(written[0]["metadata"]["name"], "OrderPlaced");
 }
 
@@ -118,6 +120,7 @@ fn full_tier_pg_transactional_outbox_handles_our_bodies_in_its_inbox() {
     let library = Library::build("pg-transactional-outbox", "npm install --ignore-scripts", "node program.js");
     let written = library.write();
 
+    // A file stands in for the broker: the program's `read` mode puts these bodies into the library's inbox.
     let bodies: Vec<String> = library.relay("table").iter().map(|message| message["payload"].to_string()).collect();
     assert_eq!(bodies.len(), COMMITTED, "{bodies:#?}");
     std::fs::write(library.folder.file("bodies.jsonl"), bodies.join("\n")).unwrap();
@@ -141,6 +144,7 @@ fn full_tier_eventuate_tram_dispatches_the_domain_events_that_it_wrote() {
 
     let read = library.read();
     assert_eq!(read, written);
+    // Eventuate sends a domain event to the topic that its aggregate type names.
     assert_eq!(read[0]["aggregateType"], topic);
     assert_eq!(read[0]["event"], json!({ "customer": "Zoë \"Z\"", "total": 10 }));
 }

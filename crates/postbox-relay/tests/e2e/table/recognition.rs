@@ -49,8 +49,10 @@ fn a_status_and_a_time_are_both_written(shop: &Shop) {
         &["2 rows would be sent", "1 row would be sent although processed_at is set", "will not be sent: Failed (1)"],
     );
 
+    // The status alone decides which rows are pending. `a3` names the event of the aggregate `a` with the payload 3.
     let relay = shop.folder.leading_relay();
     assert_eq!(names(&relay, 2), "a1 a3");
+    // Only the rows 1 and 3 get both the status and a current time, and their ids add up to 4.
     shop.wait_for_sql("SELECT sum(id) FROM outbox WHERE status = 'Done' AND processed_at > '2026-02-01'", "4");
 }
 
@@ -58,9 +60,12 @@ fn recognized_status_values_are_remembered(shop: &Shop) {
     let columns =
         "aggregate_id text, payload_json jsonb, status varchar(16) DEFAULT 'PENDING', processed_at timestamptz";
     install(shop, columns, "(aggregate_id, payload_json) VALUES ('a', '1')");
+    // No row or constraint shows which status a published row has, so the check can only suggest one.
     shop.check(3, &["set done_value = \"PROCESSED\""]);
 
+    // From this row, the relay infers that status.
     shop.sql("INSERT INTO outbox (aggregate_id, payload_json, status) VALUES ('a', '2', 'SENT')");
+    // MySQL compares text without regard to case by default, so only PostgreSQL would treat `sent` as another status.
     if !shop.is_mysql {
         shop.configure("done_value = 'sent'", "");
         shop.check(3, &["has \"SENT\", but not \"sent\""]);
@@ -68,6 +73,7 @@ fn recognized_status_values_are_remembered(shop: &Shop) {
     }
     assert_eq!(shop.relay_once(1).len(), 1);
 
+    // No row has the status `SENT` any more, but the stream has stored it.
     shop.sql("DELETE FROM outbox; INSERT INTO outbox (aggregate_id, payload_json) VALUES ('a', '3')");
     assert_eq!(shop.relay_once(1)[0]["payload"], 3);
     assert_eq!(shop.sql("SELECT status FROM outbox"), "SENT");
@@ -81,6 +87,7 @@ fn the_column_named_payload_wins(shop: &Shop) {
     let output = shop.check(3, &problems);
     paste_hint(shop, &output, "aggregate_type");
 
+    // `event` has become the type instead of the payload. The destination is the aggregate type that the hint has set.
     let message = &shop.relay_once(1)[0];
     assert_eq!(
         json!([message["type"], message["payload"], message["destination"]]),
@@ -93,10 +100,12 @@ fn only_new_streams_use_a_rows_own_id(shop: &Shop) {
     install(shop, columns, &format!("(public_id, payload) VALUES ('{UUID}', '1')"));
     assert_eq!(shop.relay_once(1)[0]["id"], UUID);
 
-    // This is what postbox 0.2 has stored.
+    // postbox 0.2 stored these words without a version of the mapping rules. Such a stream must keep deriving its event
+    // ids from `id`, because an upgrade must not change them.
     let schema = if shop.is_mysql { "" } else { "postbox." };
     shop.sql(&format!("UPDATE {schema}table_lease SET mapped_fields = 'payload'"));
 
+    // A relay rewrites `mapped_fields` when it takes the lease. The second round shows that the old rules survive that.
     for _ in 0..2 {
         shop.sql("UPDATE outbox SET sent = false");
         shop.check(0, &["warning: the rows have an id of their own in public_id", "a UUID derived from id"]);
@@ -114,9 +123,11 @@ fn rows_that_must_not_be_sent_stay(shop: &Shop) {
          ('a', '1', now(), true, NULL), ('a', '2', now(), NULL, now()), ('a', '3', now() - interval '80' hour, false, NULL)",
     );
 
+    // A cancelled row is left out by default. `failed_at` may only record an attempt, so row 2 needs the suggested filter.
     let words =
         ["2 rows (up to 3 days old) would be sent", "would not, because of cancelled", "although failed_at is set"];
     paste_hint(shop, &shop.check(0, &words), "filter");
+    // The check also notes that later events overtake a dead one, which is the default policy.
     shop.check(0, &["overtake a dead one"]);
 
     assert_eq!(shop.relay_once(1)[0]["payload"], 3);
@@ -163,6 +174,8 @@ fn another_column_does_not_replace_a_renamed_payload(shop: &Shop) {
 #[test]
 fn one_check_shows_every_problem() {
     let shop = Shop::postgres();
+    // There are five problems. Two columns refer to large objects, the time is text, `position` has no sequence, and the
+    // column `x` does not exist.
     shop.sql("CREATE TABLE events (position bigint PRIMARY KEY, payload oid, metadata oid, timestamp text)");
     shop.write_config(
         "source.type = 'event_store'\nsource.event_store = { name = 'events', event_type = 'lower(x)' }\n\

@@ -110,6 +110,7 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     // Steps 1 to 5 leave the rows to the old relay.
     write(&database, "order", 10..=19);
     configure(first_config);
+    // This check fails until `postbox migrate` has created the side tables, so its exit code is ignored.
     let checked = folder.shell(first_check).stdout;
     assert_prints(&checked, mapping);
     assert!(checked.contains(create_index.trim_end().trim_end_matches(';')), "{checked}");
@@ -119,6 +120,7 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     configure(final_config);
     let checked = run(second_check);
     assert_prints(&checked, &localize(message));
+    // The check previews the message of row 10, which is the first pending one.
     assert!(checked.contains("message_id=10") && !checked.contains("no index"), "{checked}");
     assert_eq!(old_relay(&database), Vec::from_iter(10..=19));
 
@@ -143,11 +145,13 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     write(&database, "order", 42..=49);
     let listed = run(list);
     assert!(listed.contains(" dead ") && listed.contains(" discarded "), "{listed}");
+    // Discarding row 41 has marked it as published. The dead row 40 is unmarked, so the old relay sends it.
     assert_eq!(old_relay(&database), Vec::from_iter([40].into_iter().chain(42..=49)));
     execute(&database, drop_side_tables);
     write(&database, "order", 50..=50);
     assert_eq!(old_relay(&database), [50]);
 
+    // The test's old relay sends nothing to Kafka, so the topic has only what postbox sent.
     assert_eq!(Reader::new(&broker.bootstrap(), &topic).message_count(), 20);
     assert_eq!(consume(&broker.bootstrap(), &topic, 20), Vec::from_iter(20..=39));
 }

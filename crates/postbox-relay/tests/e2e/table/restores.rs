@@ -70,7 +70,7 @@ impl Shop {
         format!("--no-defaults -h 127.0.0.1 -P {} -u root {}", MariaDb::shared().port(), self.database)
     }
 
-    /// On MySQL, a table's creation time has whole seconds.
+    /// On MySQL, a table's creation time has whole seconds. A copy from the same second would look like the original.
     fn wait_for_a_new_second(&self) {
         self.wait_for_sql(&format!("SELECT unix_timestamp() > {}", self.sql("SELECT unix_timestamp()")), "1");
     }
@@ -115,12 +115,15 @@ fn restore_twice(shop: &Shop) {
 
     shop.restore(shop);
     shop.insert("c1 c2 c3");
+    // A dump creates the indexes after its rows, which tells inherited rows from new ones. That must survive a new index.
     if !shop.is_mysql {
         shop.sql("REINDEX TABLE CONCURRENTLY outbox");
     }
+    // `a3`, with the key 3, is pending again, and `c1` to `c3` are new. The replay adds `a1` and `a2`.
     assert!(consumer.receive(&shop.folder, 4).contains("last_inherited_id=3"));
 
     consumer.replay(&shop.folder, 6);
+    // The key 4 was that of `b1`, and now belongs to `c1`. The id of `b1` must no longer lead to that row.
     for id in [consumer.ids["a3"].as_str(), consumer.ids["c1"].as_str(), "4"] {
         assert_eq!(shop.state(id), "published");
     }
@@ -130,6 +133,7 @@ fn restore_twice(shop: &Shop) {
     shop.restore(shop);
     consumer.receive(&shop.folder, 1);
     shop.insert("d1");
+    // The previous run has recorded the restore, so this one does not report it again.
     assert!(!consumer.receive(&shop.folder, 1).contains("last_inherited_id"));
     assert_eq!(missing_after_the_dump(shop, &consumer), [consumer.ids["d1"].clone()]);
 }
@@ -198,6 +202,7 @@ fn a_dump_is_restored_beside_its_original(shop: &Shop) {
         }
     };
 
+    // The copy sends `a3` and `c1`. The replay adds `a1` and `a2`.
     consumer.receive(&folder, 2);
     consumer.replay(&folder, 4);
 }
@@ -207,6 +212,7 @@ fn restore_only_the_table(shop: &Shop, pending: usize) {
     shop.restore(shop);
     shop.insert("c1 c2 c3");
 
+    // `postbox check` must exit with code 3 and give this hint.
     shop.check(3, &["postbox rebase"]);
     shop.folder.ok(&["rebase", "--yes"]);
     consumer.receive(&shop.folder, pending);
@@ -215,6 +221,7 @@ fn restore_only_the_table(shop: &Shop, pending: usize) {
 
 fn a_table_is_restored_without_its_side_tables(shop: &Shop) {
     shop.install("", "");
+    // The done marker shows `a3` as pending again, besides `c1` to `c3`.
     restore_only_the_table(shop, 4);
 }
 
@@ -294,11 +301,14 @@ fn diverge(original: &Postgres, copy: &Postgres, database: &str) -> Folder {
 fn a_clone_of_a_template_shares_only_the_inherited_ids() {
     let mut consumer = Consumer::default();
     let (server, folder) = on_its_own_server(&mut consumer);
+    // The relay dates a clone by its row in `pg_database`, which the grant below rewrites. The table's owner leaves a row
+    // in `pg_shdepend`, which still has the clone's age.
     server.execute("shop", "CREATE ROLE shop; ALTER TABLE outbox OWNER TO shop").unwrap();
     server.execute("postgres", "CREATE DATABASE clone TEMPLATE shop").unwrap();
 
     let clone = diverge(&server, &server, "clone");
     server.execute("postgres", "GRANT CONNECT ON DATABASE clone TO shop").unwrap();
+    // Each database sends `a2`, with the same id, and its own new row.
     consumer.receive(&folder, 2);
     consumer.receive(&clone, 2);
 }

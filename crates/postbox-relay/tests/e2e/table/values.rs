@@ -22,6 +22,8 @@ fn a_payload_that_becomes_binary_is_sent_as_its_bytes() {
     shop.sql("CREATE DOMAIN bytes AS bytea; CREATE DOMAIN more_bytes AS bytes");
     let relay = shop.folder.leading_relay();
 
+    // The column changes under a running relay, first to `bytea` and then to a nested domain over it. Read as text, the
+    // payload would arrive as `\x7b7d`.
     for (n, change) in ["bytea USING convert_to(payload::text, 'UTF8')", "more_bytes"].into_iter().enumerate() {
         shop.sql(&format!("ALTER TABLE outbox ALTER payload TYPE {change}"));
         shop.sql(
@@ -32,6 +34,7 @@ fn a_payload_that_becomes_binary_is_sent_as_its_bytes() {
     }
 }
 
+/// For the unclosed JSON of the first row, `json_extract` can return NULL, which must not pass for an absent payload.
 #[test]
 fn broken_json_in_a_mysql_expression_is_dead_and_no_tombstone() {
     let shop = Shop::mysql();
@@ -50,6 +53,8 @@ fn broken_json_in_a_mysql_expression_is_dead_and_no_tombstone() {
 fn a_row_that_cannot_be_marked_holds_only_its_aggregate(shop: &Shop) {
     shop.install("", "");
     shop.insert("a1 b1 a2 c1 b2");
+    // The first row becomes `a7`, so that a constraint can single it out. With `NOT VALID`, PostgreSQL accepts the existing
+    // row but refuses each update of it. MySQL checks existing rows, so its constraint must allow the unmarked one.
     shop.sql("UPDATE outbox SET payload = '7' WHERE id = 1");
     let forbid_marking = if shop.is_mysql {
         "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (CAST(payload AS char) <> '7' OR published_at IS NULL)"
@@ -68,6 +73,7 @@ fn a_row_that_cannot_be_marked_holds_only_its_aggregate(shop: &Shop) {
     assert_eq!(names(&relay, 5), "b1 c1 b2 a7 a2");
 }
 
+/// `UTC-5` means five hours behind UTC, although the POSIX notation that PostgreSQL follows reads it as five hours ahead.
 fn an_offset_from_utc_has_its_usual_sign(shop: &Shop) {
     let column = if shop.is_mysql { "datetime" } else { "timestamp" };
     let utc = if shop.is_mysql { "utc_timestamp()" } else { "(now() AT TIME ZONE 'UTC')" };
@@ -84,6 +90,8 @@ fn an_offset_from_utc_has_its_usual_sign(shop: &Shop) {
     assert_eq!(names(&relay, 1), "b1");
 }
 
+/// Go writes `0001-01-01` for an unset time, so such a row may never have been sent. `postbox check` warns and suggests a
+/// `pending` condition, but exits with 0. Retention must keep the row.
 fn a_zero_time_is_not_a_publication(shop: &Shop) {
     shop.install("delete_after = '1h'", "");
     shop.insert("a1 b1");
@@ -105,6 +113,8 @@ fn a_rows_headers_do_not_replace_ours(shop: &Shop) {
     shop.sql(&format!("UPDATE outbox SET headers = '{row_headers}'"));
 
     let message = shop.relay_once(1).remove(0);
+    // A header that collides with ours, ignoring case and `-` for `_`, gets the prefix `row_`. It is omitted if its value
+    // is the same, as for `aggregate_type`. `replay` is always renamed. `ce_id` stays, because this envelope lacks it.
     let expected = json!({
         "event_id": message["id"], "event_type": "order.placed", "aggregate_type": "order", "outbox_id": "1", "ce_id": "x",
         "row_Event-Id": "cause", "row_event_type": "Placed", "row_replay": "true", "row_outbox_id": "9",

@@ -61,6 +61,7 @@ fn count_replies(mut server: TcpStream, mut client: TcpStream, cost: &Mutex<Cost
         let mut body = vec![0; u32::from_be_bytes(length) as usize - length.len()];
         server.read_exact(&mut body)?;
 
+        // The server reports `application_name` at each login.
         if tag == PARAMETER_STATUS
             && let Some(name) = String::from_utf8_lossy(&body).trim_end_matches('\0').strip_prefix("application_name\0")
             && !PERIODIC.contains(&name)
@@ -83,6 +84,7 @@ fn a_lone_event_takes_three_logins() {
     let platform = Platform::new(Layout::Databases);
     platform.add(&["a"]);
     let wait_until_idle = || {
+        // A lease that was never acquired has no owner either, but its epoch is 0.
         let is_released = "SELECT epoch > 0 AND owner IS NULL FROM SCHEMA.lease";
         until("the turn has ended", || platform.sql_of("a", is_released) == "t" && platform.connections() == 0);
     };
@@ -92,7 +94,7 @@ fn a_lone_event_takes_three_logins() {
     let url = format!("postgres://postgres@127.0.0.1:{port}/{}?sslmode=disable", platform.database("{tenant}"));
     let relay = platform.folder.spawn(platform.folder.command(&["relay"]).env("POSTBOX__TENANTS__URL", url));
 
-    // The first turn is for retention.
+    // Retention gets a turn at startup even without an event, and that turn must not be counted.
     wait_until_idle();
     *cost.lock().unwrap() = Cost::default();
 
@@ -104,5 +106,6 @@ fn a_lone_event_takes_three_logins() {
     let cost = cost.lock().unwrap();
     // One connection keeps the lease, one records outcomes, and one reads events.
     assert_eq!(cost.logins, ["postbox keeper", "postbox settler", "postbox reader"]);
+    // Each login ends with a `ReadyForQuery`, so a lower count would mean that the proxy does not count properly.
     assert!((cost.logins.len()..=TRANSACTIONS_MAX).contains(&cost.transactions), "{cost:?}");
 }

@@ -2,7 +2,9 @@
 //!
 //! Each tenant has an outbox in its own database or schema. `add` creates and migrates tenants, and lists them in the table
 //! from which the relay learns their names. `publish("a", 1)` writes the payload 1 for the tenant `a`.
-//! `delivered(relay, n)` waits for n messages, and returns all so far as `TENANT:PAYLOAD`.
+//! `delivered(relay, n)` waits for n messages, and returns all so far as `TENANT:PAYLOAD`, sorted by tenant.
+//! In the SQL of `sql_of`, `SCHEMA` stands for the tenant's schema. `configure` takes further keys of `[tenants]`, and then
+//! further tables.
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::support::harness::until;
@@ -19,6 +21,7 @@ on_both_servers! {
 
 fn a_new_tenant_starts_and_a_broken_one_delays_no_other(platform: &Platform) {
     platform.add(&["a"]);
+    // Two listed tenants are broken: `missing` has no database, and `late` has one that is not migrated yet.
     platform.list("missing");
     platform.create("late");
     platform.list("late");
@@ -46,6 +49,7 @@ fn progress_survives_a_bad_listing_and_a_removal(platform: &Platform) {
     platform.publish("a", 1);
     assert_eq!(delivered(&relay, 1), "a:1");
 
+    // After an empty listing or a failed query, the relay keeps serving the tenants that it knows.
     platform.sql("DELETE FROM tenant");
     relay.stderr.wait_for("the listing has no tenant");
     platform.publish("a", 2);
@@ -56,6 +60,7 @@ fn progress_survives_a_bad_listing_and_a_removal(platform: &Platform) {
     platform.publish("b", 1);
     assert_eq!(delivered(&relay, 3), "a:1 a:2 b:1");
 
+    // A valid listing without `a` does remove it. Its next event waits until it is listed again.
     platform.sql("CREATE TABLE tenant AS SELECT 'b' AS name");
     relay.stderr.wait_for("removed=1");
     until("a has no relay", || platform.folder.json(&["status", "--tenant", "a", "--json"])[0]["owner"].is_null());
@@ -81,6 +86,8 @@ fn special_characters_in_a_name_are_escaped(platform: &Platform) {
     let plain = messages(&relay, 2).remove(1);
 
     assert_eq!(tenant_of(&odd), NAME);
+    // In a topic, each special byte becomes `_` and two hexadecimal digits. The aggregate id is `TENANT/42`, in which only
+    // the name's `/` and `%` are escaped.
     assert_eq!(odd["destination"], "o_27b_20_22_C3_BC_22_2F_7Bx_7D_3Fa_3D_2541.order");
     assert_eq!(odd["aggregate_id"], "o'b \"ü\"%2F{x}?a=%2541/42");
     assert_eq!(plain["destination"], "plain.order");
@@ -103,6 +110,8 @@ fn equal_row_keys_in_copies_of_a_template_get_different_ids(platform: &Platform)
     }
     platform.folder.ok(&["migrate"]);
 
+    // An event id is derived from the row's key and a random namespace. Copies of one template database share that
+    // namespace, which the UPDATE imitates.
     for tenant in ["a", "b"] {
         platform.sql_of(tenant, "UPDATE SCHEMA.table_identity SET namespace = '00000000-0000-7000-8000-000000000001'");
         platform.sql_of(tenant, "INSERT INTO event VALUES (1, 'order', '42', 'placed', '1', NULL)");
@@ -134,6 +143,7 @@ fn equal_event_ids_of_two_tenants_differ_at_the_sink(platform: &Platform) {
     let messages = messages(&relay, 2);
     relay.stop();
 
+    // The relay mixes a hash of the tenant's name into the id. Commands accept both the sent and the stored id.
     assert_ne!(messages[0]["id"], messages[1]["id"]);
     for id in [messages[0]["id"].as_str().unwrap(), STORED] {
         let shown = platform.folder.json(&["events", "show", id, "--json", "--tenant", &tenant_of(&messages[0])]);
@@ -150,6 +160,7 @@ fn a_queue_stays_with_its_tenant(platform: &Platform) {
     platform.publish("b", 2);
     platform.publish("b", 3);
 
+    // The queue is the tenant's own, so the aggregate id has no `TENANT/` prefix.
     let queued = |tenant| platform.sql_of(tenant, "SELECT count(*) FROM SCHEMA.queue WHERE aggregate_id = '42'");
     until("each queue has its own events", || queued("a") == "1" && queued("b") == "2");
     relay.stop();
@@ -162,6 +173,7 @@ fn a_file_lists_tenants_with_a_schema_each() {
     let config = "[tenants]\nfile = 'names'\nschema = '{tenant}'\nrefresh_interval = '100ms'\nprobe_interval = '100ms'\n\
                   [stream.main]\nsink = 'stdout'";
     std::fs::write(platform.folder.file("postbox.toml"), config).unwrap();
+    // The file lists two tenants, despite a byte order mark, a comment, CRLF, a blank line, padding and a duplicate.
     std::fs::write(platform.folder.file("names"), "\u{feff}# tenants\r\na\r\n\r\n  B's \r\na").unwrap();
 
     platform.folder.ok(&["migrate"]);
@@ -195,12 +207,14 @@ fn an_event_store_can_be_in_each_schema() {
     append("b.c");
     assert_eq!(delivered(&relay, 2), "a:1 b.c:1");
 
+    // Once the tenant's turn has ended, only a probe can find its next event.
     until("a is idle", || platform.folder.json(&["status", "--tenant", "a", "--json"])[0]["owner"].is_null());
     append("a");
     assert_eq!(delivered(&relay, 3), "a:1 a:1 b.c:1");
     relay.stop();
 }
 
+/// On MySQL, a schema is a database. If `source.schema` applied to the tenants, they would all share one outbox.
 #[cfg(feature = "server-tests")]
 #[test]
 fn mysql_tenants_do_not_share_the_default_schema() {

@@ -22,7 +22,7 @@ fn idle_store() -> (Platform, Running) {
     platform.list("a");
     platform.folder.ok(&["migrate"]);
 
-    // A turn can end before its gap is closed, so the first relay serves this tenant alone.
+    // A turn can end while the relay still waits for position 2. The first relay therefore runs without tenants and turns.
     let url = Postgres::shared(PgVersion::installed()).url(&platform.database("a"));
     let config = "source = { type = 'event_store', event_store.name = 'event' }\nstream.main.sink = 'stdout'";
     let alone = Folder::with_config(config).env("DATABASE_URL", &url);
@@ -32,6 +32,7 @@ fn idle_store() -> (Platform, Running) {
 
     let epoch = platform.sql_of("a", "SELECT epoch FROM SCHEMA.table_lease");
     let relay = platform.folder.relay(&[]);
+    // A higher epoch without an owner shows that the second relay has taken the lease and released it again.
     let is_idle = format!("SELECT epoch > {epoch} AND owner IS NULL FROM SCHEMA.table_lease");
     until("the first turn has ended", || platform.sql_of("a", &is_idle) == "t");
     (platform, relay)
@@ -49,6 +50,7 @@ fn a_late_row_wakes_its_tenant() {
 
 #[test]
 fn a_restarted_sequence_is_reported() {
+    // Both put a new row at position 1, below the checkpoint. Only the first also resets the sequence.
     for restart in [
         "TRUNCATE event RESTART IDENTITY; INSERT INTO event (payload) VALUES (7)",
         "DELETE FROM event; INSERT INTO event VALUES (1, 7)",

@@ -33,7 +33,9 @@ impl Platform {
         });
     }
 
-    /// Waits for twenty more probes of `a`, and returns how many of them have read its cursor.
+    /// Waits for twenty more probes of `a`, and returns how many of them were full ones, which read its cursor. Each
+    /// probe opens a session. After a full probe has found nothing, most probes only check that the outbox's sequence
+    /// and lease are unchanged.
     fn full_probes_of_twenty(&self) -> u32 {
         let sessions = format!("SELECT sessions FROM pg_stat_database WHERE datname = '{}'", self.database("a"));
         let probes = || self.sql(&sessions).parse::<u32>().unwrap();
@@ -49,6 +51,7 @@ impl Platform {
     /// Makes the held events of `a` due, and changes nothing else that would wake a relay.
     fn make_due(&self) {
         match self.layout {
+            // On MySQL, the time is a number, and 1 is long past.
             Layout::MySql => self.sql_of("a", "UPDATE SCHEMA.table_held SET due_at = 1"),
             _ => self.sql_of("a", "UPDATE SCHEMA.held SET due_at = now()"),
         };
@@ -93,6 +96,7 @@ fn a_retry_wakes_its_tenant(platform: &Platform) {
 
     platform.publish("a", 1);
     platform.publish("a", 2);
+    // The webhook refuses event 1, which will be retried. Event 2 waits behind it.
     platform.wait_until_idle("a", "waiting", 1);
 
     is_fixed.store(true, SeqCst);
@@ -135,7 +139,8 @@ fn a_resumed_stream_continues(platform: &Platform) {
     relay.stop();
 }
 
-/// A turn is too short for the crash history to expire. Unless it is cleared, the tenant sends one event at a time forever.
+/// The lease counts consecutive crashes, after which a relay sends one event at a time to find the event that causes them.
+/// A turn is too short for that count to expire. Unless it is cleared, the tenant sends one event at a time forever.
 fn a_turn_that_publishes_clears_the_crash_history(platform: &Platform) {
     let lease = if platform.layout == Layout::MySql { "SCHEMA.table_lease" } else { "SCHEMA.lease" };
     platform.add(&["a"]);
@@ -163,6 +168,7 @@ fn retention_runs_without_events(platform: &Platform) {
     relay.stop();
 }
 
+/// Only one tenant of a server at a time has the permit for retention. A turn that never ends must not keep that permit.
 fn a_busy_tenant_leaves_retention_to_the_idle_ones(platform: &Platform) {
     // The webhook never answers, so the busy tenant's first turn never ends.
     let (arrived, arrival) = std::sync::mpsc::channel();
@@ -173,6 +179,8 @@ fn a_busy_tenant_leaves_retention_to_the_idle_ones(platform: &Platform) {
         }
     });
 
+    // `idle` stays out of the listing until `busy` has begun its turn. It needs a published event that is still in the
+    // outbox, so that event is sent under a long retention.
     platform.configure("", "[source]\nretention = '4s'");
     platform.add(&["busy"]);
     platform.create("idle");
@@ -192,6 +200,7 @@ fn a_busy_tenant_leaves_retention_to_the_idle_ones(platform: &Platform) {
     platform.list("idle");
 
     until("the event has expired", || platform.sql_of("idle", "SELECT count(*) FROM SCHEMA.outbox") == "0");
+    // Epoch 1 shows that the busy tenant is still in its first turn.
     let lease = if platform.layout == Layout::MySql { "table_lease" } else { "lease" };
     assert_eq!(platform.sql_of("busy", &format!("SELECT epoch FROM SCHEMA.{lease} WHERE owner IS NOT NULL")), "1");
 }
@@ -199,6 +208,7 @@ fn a_busy_tenant_leaves_retention_to_the_idle_ones(platform: &Platform) {
 fn stored_responses_expire_without_events(platform: &Platform) {
     platform.add(&["a"]);
     platform.folder.ok(&["migrate", "requests"]);
+    // This receipt dates from 2020, so it has expired long ago.
     platform.sql_of("a", "INSERT INTO SCHEMA.request VALUES ('a', 'b', 'c', 'hash', '{}', '2020-01-01')");
     assert!(platform.folder.ok(&["check"]).stdout.contains("expiry is overdue"));
 
@@ -209,6 +219,7 @@ fn stored_responses_expire_without_events(platform: &Platform) {
 }
 
 /// Retention needs a cursor that is newer than all transactions that overlapped the event's, in any database of the server.
+/// Here such a transaction outlasts the turn, so the cursor must advance later without a new event.
 #[test]
 fn retention_does_not_wait_for_the_next_event() {
     let platform = Platform::new(Layout::Databases);
@@ -244,6 +255,7 @@ fn an_idle_tenant_has_no_connection_and_takes_no_turn() {
     assert_eq!(delivered(&relay, 1), "a:1");
     platform.wait_until_idle("a", "pending", 0);
 
+    // Each turn takes the lease, which raises its epoch.
     let turns = || platform.sql_of("a", "SELECT epoch FROM SCHEMA.lease");
     let turns_before = turns();
     assert!(platform.full_probes_of_twenty() < 10);
@@ -278,6 +290,7 @@ fn a_tenant_whose_probe_is_too_slow_still_delivers() {
     let platform = Platform::new(Layout::Databases);
     platform.configure("", "[source]\ntype = 'table'\ntable = { name = 'event', filter = 'is_wanted()' }");
     platform.create("a");
+    // The filter recognizes a probe by its statement timeout of two seconds, and is slow only then.
     platform.sql_of(
         "a",
         "CREATE TABLE event (
@@ -306,6 +319,7 @@ fn an_event_of_a_long_transaction_wakes_its_tenant() {
     let platform = Platform::new(Layout::Databases);
     platform.add(&["a"]);
 
+    // The writer keeps its transaction open until the table `go` exists.
     let database = platform.database("a");
     let writer = std::thread::spawn(move || {
         let write = "SELECT postbox.publish('order', '1', 'placed', '2');
@@ -322,7 +336,8 @@ fn an_event_of_a_long_transaction_wakes_its_tenant() {
     assert_eq!(delivered(&relay, 1), "a:1");
     platform.wait_until_idle("a", "pending", 0);
 
-    // The commit will not move the sequence again, so no probe may rely on that.
+    // The open transaction has already drawn its id, so its commit will not move the outbox's sequence. The probes must
+    // therefore remain full ones.
     assert!(platform.full_probes_of_twenty() > 10);
 
     platform.sql_of("a", "CREATE TABLE go ()");

@@ -24,6 +24,7 @@ fn a_service_starts_before_its_first_tenant(platform: &Platform) {
 
     platform.add(&["first"]);
     platform.publish("first", 1);
+    // The format is `TENANT:PAYLOAD`.
     assert_eq!(delivered(&service, 1), "first:1");
 
     service.signal("TERM");
@@ -57,6 +58,7 @@ fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
     // A tenant is `elsewhere` if another relay serves it.
     until("the relays divide the tenants", || count(&new, "elsewhere") >= 2.0);
 
+    // The old relay now knows only `a`, as if the other five had been added to the new relay's file alone.
     list(&folders[0], &TENANTS[..1]);
     old.stderr.wait_for("removed=5");
     until("the new relay leaves nothing to the old one", || count(&new, "elsewhere") == 0.0);
@@ -68,6 +70,7 @@ fn a_tenant_that_only_one_relay_knows_is_served_by_it(platform: &Platform) {
     served.sort();
     assert_eq!(served, added);
 
+    // The new relay must also run retention for these tenants, which is why that is set to four seconds.
     for tenant in added {
         until("the event has expired", || platform.sql_of(tenant, "SELECT count(*) FROM SCHEMA.outbox") == "0");
     }
@@ -92,6 +95,7 @@ fn a_preset_cannot_give_all_tenants_one_table() {
         platform.sql_of(tenant, &setup);
     }
 
+    // The preset's table is in the database `eventuate`, whatever database the tenant's URL names.
     platform.configure("", source);
     platform.folder.run(&["migrate"]).failed_with(2, &["the same table", "set the table's name without a database"]);
 

@@ -77,6 +77,7 @@ impl Platform {
             }
         };
 
+        // This lease outlasts every deadline, so a test fails if a relay has to wait for a lease to expire.
         let platform = Platform { folder: folder.env(lease::VARIABLE, lease::LONG), layout, main };
         platform.sql("CREATE TABLE tenant (name varchar(100))");
         platform.configure("", "");
@@ -86,6 +87,7 @@ impl Platform {
     /// Writes `postbox.toml`. `tenants` has further keys of `[tenants]`, and `rest` has further tables. The default stream
     /// prints its events.
     fn configure(&self, tenants: &str, rest: &str) {
+        // `{tenant}` stays in the file as a placeholder, which postbox replaces with each tenant's name.
         let database = self.database("{tenant}");
         let location = match self.layout {
             Layout::Databases => format!("url = '{}'", Postgres::shared(PgVersion::installed()).url(&database)),
@@ -125,6 +127,7 @@ impl Platform {
             return execute(database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
         }
 
+        // These modes make MySQL read quotes and backslashes as PostgreSQL does, so that the same SQL works on both.
         let settings = "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = 'ANSI_QUOTES,NO_BACKSLASH_ESCAPES'";
         let output = MariaDb::shared().run("root", &format!("{settings};\nUSE `{database}`;\n{sql}")).unwrap();
         output.split(['\t', '\n']).next().unwrap().to_owned()

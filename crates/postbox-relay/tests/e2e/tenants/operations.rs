@@ -2,6 +2,8 @@
 //!
 //! Each tenant has an outbox in its own database or schema. `add` creates and migrates tenants, and lists them in the table
 //! from which the relay learns their names. `create` and `list` each do only that step.
+//!
+//! The exit code is 1 if a command fails, 2 for invalid usage, and 3 if the command ran but found a problem.
 
 use super::{Layout, Platform};
 use crate::monitoring::{address, metrics, reasons};
@@ -19,6 +21,7 @@ on_both_servers! {
 const UNROUTABLE: &str = "[stream.main]\nsink = 'stdout'\nroutes = [{ event_type = 'other', topic = 'other' }]";
 
 fn migrate_continues_past_a_failure(platform: &Platform) {
+    // Tenant `b` is listed but never created, so its migration fails between the other two.
     platform.create("a");
     platform.create("c");
     for tenant in ["a", "b", "c"] {
@@ -31,6 +34,7 @@ fn migrate_continues_past_a_failure(platform: &Platform) {
         1,
         &["tenant a (1 of 3)", "postbox: tenant b: ", "tenant c (3 of 3)", "failed for 1 of 3 tenants: b"],
     );
+    // The query would fail if `c` had no outbox. `SCHEMA` stands for the tenant's schema.
     assert_eq!(platform.sql_of("c", "SELECT count(*) FROM SCHEMA.outbox"), "0");
 
     platform.folder.run(&["migrate", "--print"]).failed_with(2, &["--tenant"]);
@@ -50,6 +54,7 @@ fn status_and_check_show_the_worst_first(platform: &Platform) {
     let status = platform.folder.run(&["status"]);
     status.failed_with(1, &["the status of 1 of 3 tenants is unknown"]);
     let lines = Vec::from_iter(status.stdout.lines());
+    // The tenant without an outbox is failing, whereas a dead event is only a warning.
     assert_eq!(lines[0], "tenants: 3 (1 failing, 1 warning, 1 ok); events: 0 pending, 0 retry, 1 dead");
     let tenants = Vec::from_iter(lines[3..6].iter().filter_map(|line| line.split(' ').next()));
     assert_eq!(tenants, ["missing", "dead", "a"]);
@@ -90,6 +95,7 @@ fn a_change_needs_a_tenant_or_all(platform: &Platform) {
 fn metrics_name_only_the_worst_tenants() {
     let platform = Platform::new(Layout::Schemas);
     platform.configure("", UNROUTABLE);
+    // A metric names at most ten tenants, so twelve exceed the limit. The quote must be escaped in a label.
     let names = Vec::from_iter((0..12).map(|number| format!("t\"{number}")));
     for name in &names {
         platform.list(name);
@@ -157,6 +163,7 @@ fn one_notification_covers_all_tenants() {
 #[test]
 fn a_tenants_failing_retention_shows_in_the_metrics() {
     let platform = Platform::new(Layout::Schemas);
+    // Retention archives an event before it removes it, so a file in place of the archive's folder makes it fail.
     platform.configure("", "[source]\nretention = '1s'\narchive = 'archive'");
     std::fs::write(platform.folder.file("archive"), "not a folder").unwrap();
     platform.add(&["a"]);

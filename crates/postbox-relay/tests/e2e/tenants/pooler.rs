@@ -15,6 +15,7 @@ impl Platform {
         let settings = format!("auth_type = trust\n[databases]\n* = host=127.0.0.1 port={port}\n[users]\n{users}\n");
         let pooler = PgBouncer::start_with_settings(port, "session", &settings).unwrap();
 
+        // The relay replaces `{tenant}`. Each tenant's database is named after the main one, as in `MAIN_a`.
         let url = pooler.url(&self.database("{tenant}"));
         (Platform { folder: self.folder.env("POSTBOX__TENANTS__URL", &url), ..self }, pooler)
     }
@@ -36,6 +37,7 @@ impl Platform {
         }
 
         let relay = self.folder.relay(&[]);
+        // `delivered` lists the messages as `TENANT:PAYLOAD`.
         assert_eq!(delivered(&relay, TENANTS.len()), "a:1 b:1 c:1 d:1 e:1");
         relay.stop();
     }
@@ -50,10 +52,12 @@ fn the_hint_of_check_keeps_a_pooler_within_the_budget() {
 
     let (platform, unlimited) = platform.behind_pooler("");
     platform.deliver_one_event_each();
+    // The relay has stopped, so these are the connections that the pooler keeps idle.
     assert!(platform.server_connections() > BUDGET);
 
     let report = platform.folder.ok(&["check"]).stdout;
     assert!(report.contains(&format!("warning: 127.0.0.1:{} is a pooler", unlimited.port())), "{report}");
+    // The hint quotes a line for PgBouncer's `[users]` section in backticks. The second pooler uses it unchanged.
     let setting = report.split('`').find(|quoted| quoted.contains("max_user_connections")).unwrap();
     drop(unlimited);
     until("the pooler's connections have closed", || platform.server_connections() == 0);

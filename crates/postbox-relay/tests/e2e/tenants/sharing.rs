@@ -59,6 +59,7 @@ fn two_relays_divide_the_tenants_and_replace_each_other(platform: &Platform) {
 #[test]
 fn busy_tenants_take_turns_within_the_budget() {
     let platform = Platform::new(Layout::Databases);
+    // A turn reserves five connections, probes two, and the listing one.
     platform.configure("connections_max = 8", "");
     let busy = &TENANTS[..3];
     platform.add(busy);
@@ -79,8 +80,10 @@ fn busy_tenants_take_turns_within_the_budget() {
             rounds
         });
 
+        // Each turn acquires the lease, so a second acquisition shows that the tenant gave way and came back.
         let has_had_turns =
             |tenant: &&str| relay.stderr.text().matches(&format!("acquired stream=main@{tenant}")).count() >= 2;
+        // `until` would panic before the writer is stopped, and the scope would then wait for ever.
         let has_rotated = crate::support::harness::eventually(|| busy.iter().all(has_had_turns));
         is_done.store(true, SeqCst);
         assert!(has_rotated, "{}", relay.stderr.text());
@@ -89,6 +92,7 @@ fn busy_tenants_take_turns_within_the_budget() {
 
     let expected = busy.iter().flat_map(|tenant| (1..=rounds).map(move |round| format!("{tenant}:{round}")));
     assert_eq!(delivered(&relay, busy.len() * rounds as usize), Vec::from_iter(expected).join(" "));
+    // The lower bound shows that the samples saw a turn's connections at all.
     assert!((3..=8).contains(&peak.load(SeqCst)), "{peak:?}");
     relay.stop();
 }
@@ -108,6 +112,7 @@ fn locked_tenants_delay_no_other() {
     until("the tables are locked", || platform.sql(&format!("SELECT count(*) {sleepers}")) == "3");
 
     let relay = platform.folder.relay(&[]);
+    // The relay names a tenant in its log once that tenant is failing.
     relay.stderr.wait_for("tenant=c");
     platform.publish("d", 1);
     assert_eq!(delivered(&relay, 1), "d:1");
@@ -122,6 +127,8 @@ fn locked_tenants_delay_no_other() {
     relay.stop();
 }
 
+/// Only one tenant per server gets a turn for retention at a time. The shared relay cannot get the lease of `dedicated`, so
+/// it must not keep that turn while it waits.
 #[test]
 fn a_dedicated_relay_blocks_no_other_tenants_retention() {
     let platform = Platform::new(Layout::Databases);

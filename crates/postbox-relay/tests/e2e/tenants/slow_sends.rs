@@ -30,11 +30,13 @@ impl Scene {
             (204, "")
         });
 
+        // The send cannot time out during the test, while the drain timeout expires at once.
         let webhook = format!("webhook = {{ url = '{url}', allow_private = true, sign = false, timeout = '9m' }}");
         let timeouts = "[relay]\nsend_timeout = '10m'\ndrain_timeout = '0ms'";
         platform.configure("connections_max = 8", &format!("{timeouts}\n[stream.main]\nsink = 'webhook'\n{webhook}"));
         platform.add(&["slow"]);
-        // Without early takeover, no late renewal on a busy machine cancels the send.
+        // Dropping the send window's column turns early takeover off, so that no late renewal on a busy machine cancels the
+        // send.
         platform.sql_of("slow", "ALTER TABLE SCHEMA.lease DROP COLUMN window_until");
 
         platform.publish("slow", 1);
@@ -43,6 +45,7 @@ impl Scene {
 
         platform.add(&["other"]);
         platform.publish("other", 2);
+        // A stream deletes its row in `relay`, the table of live relays, as soon as it begins to drain.
         until("the turn is ending", || platform.sql_of("slow", "SELECT count(*) FROM SCHEMA.relay") == "0");
         Scene { relay, received, hold }
     }
@@ -55,6 +58,7 @@ fn a_send_that_outlasts_the_drain_timeout_is_not_repeated() {
 
     drop(hold);
 
+    // 1 and 2 are the payloads. Each event is the first row of its tenant's outbox, so both have the id 1.
     for tenant in ["slow", "other"] {
         until("the event is recorded", || platform.sql_of(tenant, "SELECT max(max_id) FROM SCHEMA.cursor") == "1");
     }

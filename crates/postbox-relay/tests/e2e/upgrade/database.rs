@@ -61,7 +61,8 @@ impl Database {
     pub(super) fn restore_queue(version: Version, fixture: &str) -> Database {
         let database = Database::restore(version, fixture);
         if !database.is_mysql {
-            // This server could give a stored transaction id to the transaction that completes the lease.
+            // `complete` refuses to run in the transaction that took the lease, and this server could assign the dump's
+            // transaction id again. 3 is PostgreSQL's first normal id, which every server has already used.
             database.sql("UPDATE postbox.queue_lease SET taken_by = '3'");
         }
 
@@ -74,7 +75,8 @@ impl Database {
         if self.is_mysql { "utc_timestamp()" } else { "now()" }
     }
 
-    /// Makes everything recent. Open leases and backoffs then last until a test ends them.
+    /// Makes everything recent, so that the fixture's age expires nothing. Open leases and backoffs then last until a test
+    /// ends them. A time in the year 9999 or later means "never", as for a lane behind a dead event, and must stay.
     fn refresh_times(&self) {
         let now = self.now();
         self.sql(&format!(
@@ -95,6 +97,7 @@ impl Database {
         self.end_backoffs_on("2200-01-01");
     }
 
+    /// Moves all retries to `date`. A lane stores when its next event is due, so it must move too.
     pub(super) fn end_backoffs_on(&self, date: &str) {
         self.sql(&format!(
             "UPDATE postbox.queue
@@ -140,6 +143,7 @@ impl Database {
     }
 
     pub(super) fn take(&self, consumer: &str) -> Vec<Taken> {
+        // With `escape`, PostgreSQL prints the payload as text instead of hexadecimal digits.
         let call = if self.is_mysql { "CALL" } else { "SET bytea_output = 'escape'; SELECT * FROM" };
         let rows = self.sql(&format!("{call} postbox.take('{consumer}', 100)"));
 
@@ -154,9 +158,11 @@ impl Database {
     /// and then in order.
     pub(super) fn applies(&self, consumer: &str, expected: &[&str]) -> Vec<Taken> {
         let mut applied = Vec::new();
+        // `<=` takes once more after the last expected event, to detect a surplus one.
         while applied.len() <= expected.len() {
             let batch = self.take(consumer);
             let Some(first) = batch.first() else { break };
+            // All events of a batch share one lease.
             self.complete(&first.lease);
             applied.extend(batch);
         }

@@ -72,6 +72,7 @@ impl Fixture<'_> {
     /// Writes the configuration, and optionally runs `postbox migrate`.
     pub(super) fn upgrade(&self, migrate: bool) {
         let folder = self.folder;
+        // The events keep their original times, so retention must be long. `block` keeps `behind dead` waiting.
         let config = format!(
             "[relay]\nlease = '1m'\n[source]\nretention = '3650d'\n{}\n[stream.main]\nsink = 'stdout'\ndead = 'block'\n",
             self.source
@@ -85,6 +86,7 @@ impl Fixture<'_> {
     /// Asserts that `postbox check` and a relay both report the problem, and that nothing is sent.
     pub(super) fn stops_with(&self, problem: &str, migrate: bool) {
         self.upgrade(migrate);
+        // The fixture's stream was paused before it was stored.
         self.folder.ok(&["resume"]);
 
         let check = self.folder.run(&["check"]);
@@ -101,6 +103,7 @@ impl Fixture<'_> {
         folder.ok(&["check"]);
 
         let can_replay = !["dynamodb", "mongodb"].contains(&self.name);
+        // `pending` and `late` count as pending, and `behind dead` and `behind retry` as waiting.
         let stored = Counts { pending: 2, retry: 1, waiting: 2, delayed: 1, dead: 1, replay: u64::from(can_replay) };
         assert_eq!(self.counts(), stored);
         self.assert_has_history();
@@ -114,6 +117,7 @@ impl Fixture<'_> {
 
         // The second relay starts from what the first has stored on top of the old state.
         folder.ok(&["events", "retry", "--state", "dead,discarded", "--yes"]);
+        // The list is sorted by aggregate: `d`, `r` and `x`.
         let mut expected = vec!["dead", "behind dead", "last", "discarded"];
         if folder.file("archive").exists() {
             folder.ok(&["events", "replay", "--archive", "--aggregate", "order/a", "--yes"]);
@@ -139,6 +143,7 @@ impl Fixture<'_> {
             assert!(log.as_array().unwrap().iter().any(|entry| entry["verb"] == verb && entry["why"] == why), "{log}");
         }
 
+        // The relay that generated the fixture was named after its version.
         let relay = format!("v{}", self.version.0);
         for state in ["retry", "dead"] {
             let id = self.released_message(state)["id"].take();
@@ -170,6 +175,7 @@ impl Fixture<'_> {
         sent.sort_by_key(|message| message["aggregate_id"].to_string());
         assert_eq!(Vec::from_iter(sent.iter().map(|message| message["payload"].as_str().unwrap())), expected);
 
+        // This test writes `new` and `last`, so the release has no message for them.
         for (message, name) in sent.iter().zip(expected).filter(|(_, name)| !["new", "last"].contains(name)) {
             assert_includes(message, &self.released_message(name), name);
         }
@@ -216,6 +222,7 @@ pub(super) fn refresh_held_times(schema: &str) -> String {
 }
 
 /// The statement that gives a baseline the new object ids of its restored PostgreSQL table and sequence.
+/// Otherwise the relay would take the table for a replaced one.
 pub(super) fn adopt_baseline(schema: &str, table: &str) -> String {
     format!(
         "UPDATE {schema}.table_lease
@@ -227,6 +234,8 @@ pub(super) fn adopt_baseline(schema: &str, table: &str) -> String {
 
 /// The statement that makes a restored PostgreSQL outbox look as if it had been written in this cluster and database.
 /// A real upgrade stays in its database, so it needs no `postbox rebase`.
+///
+/// The loop uses up transaction ids until all stored ones are in this cluster's past.
 pub(super) fn adopt_outbox(schema: &str) -> String {
     format!(
         "DO $$

@@ -11,7 +11,7 @@ use rdkafka::producer::{FutureProducer, FutureRecord};
 use rdkafka::{ClientConfig, Offset, TopicPartitionList};
 use serde::Deserialize;
 
-/// Where the broker's consumer groups are.
+/// Where `seek` puts the consumer group: at the offsets that the fixture recorded, or at the start of each partition.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Position {
     Stored,
@@ -42,6 +42,7 @@ impl KafkaTopic {
     /// Writes each message at its original partition, offset and timestamp, which make up its position.
     #[tokio::main]
     pub(super) async fn restore(&self) {
+        // The fixture's timestamps are fixed. Kafka must neither delete them as too old, nor refuse them as in the future.
         let forever = i64::MAX.to_string();
         let any_timestamp = [("retention.ms", "-1"), ("message.timestamp.after.max.ms", &forever)];
         Kafka::shared().create_topic(&self.name, self.offsets.len() as u32, &any_timestamp).unwrap();
@@ -74,7 +75,8 @@ impl KafkaTopic {
         until("the group's coordinator is ready", || consumer.commit(&offsets, CommitMode::Sync).is_ok());
     }
 
-    /// The id that the broker gave the restored topic, in hexadecimal.
+    /// The id that the broker gave the restored topic, in hexadecimal. The receiver's stored position names the original
+    /// topic's id, so the test substitutes this one.
     pub(super) fn id(&self) -> String {
         let partition = self.messages[0].partition;
         let file = Kafka::shared().folder().join(format!("node/data/{}-{partition}/partition.metadata", self.name));

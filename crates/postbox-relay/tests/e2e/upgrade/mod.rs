@@ -62,6 +62,9 @@ fn postgres_fixture() -> Outbox {
 
     // Moves the server's transaction counter past the ids in the fixture.
     outbox.sql("DO $$ BEGIN WHILE pg_current_xact_id() < '2000' LOOP COMMIT; END LOOP; END $$");
+
+    // The cursor gets this database's identity, or relays would refuse the outbox as a restored one. The inbox's id and the
+    // receipt get the current time, so that they do not expire during the test.
     outbox.sql(&format!(
         "SET session_replication_role = replica;
          DELETE FROM postbox.migration;
@@ -97,6 +100,7 @@ fn delivers_the_fixture(outbox: &Outbox, archive: &str, migrate: bool) {
         folder.ok(&["check"]);
     }
 
+    // `behind retry` and `behind dead` are waiting. `due` and `not due` are delayed.
     let status = folder.json(&["status", "--json"]);
     assert_eq!(
         ["pending", "retry", "waiting", "delayed", "dead"].map(|count| status[0][count].clone()),
@@ -105,6 +109,7 @@ fn delivers_the_fixture(outbox: &Outbox, archive: &str, migrate: bool) {
 
     let relay = folder.leading_relay();
     let mut first = payloads(&relay.stdout, 4);
+    // `due` belongs to another aggregate than the other three, so it can arrive anywhere among them.
     first.retain(|payload| payload != "due");
     assert_eq!(first, ["retry", "behind retry", "pending"]);
 
@@ -127,6 +132,8 @@ fn version_1_data_on_postgresql() {
     for migrate in [false, true] {
         let outbox = postgres_fixture();
         delivers_the_fixture(&outbox, "postgres-archive", migrate);
+
+        // The inbox still reports a duplicate. The fixture's receipt has the key `k1`, the hash `h1` and the response 42.
         assert_eq!(outbox.number(&format!("SELECT postbox.accept('billing', '{ACCEPTED}')::int")), 0);
         assert_eq!(outbox.number("SELECT response FROM postbox.begin_request('place', 'k1', 'h1')"), 42);
     }
@@ -137,6 +144,7 @@ fn version_1_data_on_sqlite() {
     for migrate in [false, true] {
         let outbox = Outbox { folder: Folder::new().env("DATABASE_URL", "sqlite:postbox.db"), database: None };
         assert_eq!(outbox.folder.shell(&format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db")).code, Some(0));
+        // SQLite stores these times in milliseconds. Refreshing them keeps the rows from expiring during the test.
         outbox.sql(
             "UPDATE postbox.inbox SET accepted_at = unixepoch() * 1000;
              UPDATE postbox.request SET created_at = unixepoch() * 1000",
@@ -167,6 +175,7 @@ fn migrating_under_load_loses_nothing() {
     execute(&database, &format!("COMMIT PREPARED '{database}'"));
 
     writer.wait_for_commits();
+    // With the exit code 0, `failed_with` asserts success and the words on stderr.
     folder.run(&["migrate"]).failed_with(0, &["from version 1"]);
     writer.wait_for_commits();
 
@@ -187,11 +196,13 @@ fn a_checksum_mismatch_is_reported(outbox: &Outbox) {
 
 fn a_newer_schema_is_accepted_if_it_declares_itself_compatible(outbox: &Outbox) {
     let known = outbox.number("SELECT max(version) FROM postbox.migration");
+    // SQLite needs a value for every column: here the migration's time, and `compatible_from`.
     let other_columns = if outbox.database.is_some() { "" } else { ", 0, NULL" };
     outbox.sql(&format!("INSERT INTO postbox.migration VALUES ('outbox', {known} + 1, 'future'{other_columns})"));
     let declare =
         |from| outbox.sql(&format!("UPDATE postbox.migration SET compatible_from = {from} WHERE checksum = 'future'"));
 
+    // `compatible_from` is the lowest schema version that a binary must know. Without it, a newer schema is refused.
     refused(&outbox.folder, &["use a newer postbox"]);
     declare(known + 1);
     refused(&outbox.folder, &["use a newer postbox"]);
@@ -214,6 +225,7 @@ fn mysql_parts_have_a_version_record() {
     server.run("root", &MYSQL[0].steps[0].mysql("postbox")).unwrap(); // as released, without a record
     assert_eq!(accept(), "1");
 
+    // A script that is printed with `--from N` fails unless the database already has that version.
     run(&["requests", "--from", "1"]).expect_err("this part is not installed");
     run(&["inbox", "--from", "2"]).expect_err("this version is not installed");
     for args in [&["inbox", "--from", "1"][..], &["requests"], &["inbox", "requests", "--from", "4"]] {
@@ -222,5 +234,6 @@ fn mysql_parts_have_a_version_record() {
 
     let recorded = server.run("root", "SELECT part, version FROM postbox.migration ORDER BY 1, 2").unwrap();
     assert_eq!(recorded, "inbox\t1\ninbox\t2\ninbox\t3\ninbox\t4\nrequests\t1");
+    // The id from before the upgrade is still recognized as a duplicate.
     assert_eq!(accept(), "0");
 }

@@ -9,13 +9,15 @@ use postbox_testkit::services::{PgVersion, Postgres};
 const CONFIG: &str = "stream.main.sink = 'queue'
     receive.billing = { from = 'queue', lease = '10m', retry.base = '10ms' }";
 
-/// What each program's worker leaves behind in its last step.
+/// The notes that each program commits. Its billing handler fails once on purpose, which uses an attempt. Its reminder is
+/// deferred once, which uses none, and has the correlation id `req-1`.
 const EFFECTS: [&str; 3] = ["billed 10, attempts 1", "reminded for req-1, attempts 0", "skipped order.archived"];
 
 fn runs_unchanged(library: &str, release: &str) {
     prepare(library);
 
     let (folder, database) = fresh();
+    // Like the workers' lease in `CONFIG`, the relay's lease is too long to expire during the test.
     let folder = folder.env(lease::VARIABLE, lease::LONG);
     std::fs::write(folder.file("postbox.toml"), CONFIG).unwrap();
     folder.ok(&["migrate"]);

@@ -5,8 +5,9 @@
 //! look like a duplicate. `postbox rebase` gives the new rows other ids.
 //!
 //! `a1` names a row with the aggregate `a` and the payload 1. `expect` asserts that the relay has printed exactly the given
-//! events, followed by a marker `z0` that it publishes. `install` takes further TOML keys for the source and for the
-//! stream.
+//! events, followed by a marker `z0` that it publishes. `install` and `configure` take further TOML keys for the source and
+//! for the stream. `refused`, `not_ready` and `check` assert words in a relay's exit error, in `/readyz` and in the output
+//! of `postbox check`, whose exit code `check` also takes.
 
 use super::{OUTBOX, Shop, insert};
 use crate::monitoring::not_ready;
@@ -40,6 +41,7 @@ fn a_child_that_the_publication_lacks_stops_the_stream() {
     shop.expect(&relay, "a1");
 }
 
+/// The names mislead on purpose: `anything` is a partition of the outbox, and `outbox_rejected` is not.
 #[test]
 fn only_the_catalog_says_which_tables_are_partitions() {
     let shop = Shop::new();
@@ -74,13 +76,15 @@ fn a_row_filter_must_be_accepted_by_name() {
     shop.expect(&relay, "");
     relay.stop();
 
-    // The stream exists now, like one that an earlier release started.
+    // Without a baseline, the stored record of what it relies on, the stream looks like one that an earlier release started.
+    // Such a stream has already run with the filter, so it continues with a warning.
     shop.sql("UPDATE postbox.table_lease SET baseline = NULL");
     shop.configure("publication = 'orders'", "");
     shop.check(0, &["warning", "has only the rows"]);
     shop.expect(&shop.folder.leading_relay(), "");
 }
 
+/// `billing` has the columns of an outbox. The relay would advance the existing slot past its rows without sending them.
 #[test]
 fn a_second_outbox_in_an_adopted_slot_must_be_accepted_by_name() {
     let shop = Shop::new();
@@ -96,6 +100,8 @@ fn a_second_outbox_in_an_adopted_slot_must_be_accepted_by_name() {
     shop.expect(&shop.folder.leading_relay(), "");
 }
 
+/// The publication has its old settings again when the relay starts. The audit finds the missed insert by comparing the
+/// table's rows with the WAL.
 #[test]
 fn a_publication_that_was_changed_and_restored_is_audited() {
     let shop = Shop::new();
@@ -122,6 +128,9 @@ fn an_undecodable_byte_affects_at_most_its_event() {
     let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
     let sql = |sql: &str| shop.server.execute(url.rsplit('/').next().unwrap(), sql).unwrap();
     sql(&format!("{OUTBOX}; ALTER TABLE outbox ADD note text, ALTER payload TYPE text"));
+
+    // The escapes are octal, so `\201` is 0x81. Row `a` has it in a column that is no part of the event, and is sent.
+    // Row `b` has it in the payload, and becomes dead. Row `c` has the valid bytes for `€é`.
     let write = || {
         sql(r#"INSERT INTO outbox (aggregatetype, aggregateid, type, payload, note) VALUES
                ('order', 'a', 'e', '1', E'\303\201'),
@@ -129,6 +138,7 @@ fn an_undecodable_byte_affects_at_most_its_event() {
                ('order', 'c', 'e', E'"\200\351"', NULL)"#)
     };
 
+    // The first rows are older than the slot, so they are read from the table. The second ones are read from the WAL.
     write();
     shop.configure("", "");
     shop.folder.ok(&["migrate"]);
@@ -140,6 +150,7 @@ fn an_undecodable_byte_affects_at_most_its_event() {
     shop.wait_for_status("dead", 2);
 }
 
+/// The relay recognizes Amazon RDS by the existence of the setting `rds.logical_replication`. RDS forbids `ALTER SYSTEM`.
 #[test]
 fn the_hints_on_amazon_name_the_parameter_group() {
     let shop =
@@ -177,7 +188,8 @@ fn a_backlog_from_before_a_restart_shares_no_id_with_later_rows() {
     ids_differ_if_the_rebase_comes_between("b1 b2 b3", "b4");
 }
 
-/// The third row of each sequence has the key 3.
+/// `a3` is still unsent when the keys restart, and `b3` gets the same key, 3. The rows in `earlier` are written before the
+/// rebase, and those in `later` after it.
 fn ids_differ_if_the_rebase_comes_between(earlier: &str, later: &str) {
     let shop = Shop::new();
     shop.sql(&OUTBOX.replace("uuid PRIMARY KEY DEFAULT gen_random_uuid()", "bigserial PRIMARY KEY"));

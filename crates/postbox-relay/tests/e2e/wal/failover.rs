@@ -10,6 +10,7 @@ use crate::support::harness::until;
 use crate::table::names;
 use postbox_testkit::services::{PgVersion, Postgres};
 
+/// By default, postbox creates a slot only on a server that limits the WAL which a slot can retain.
 const WAL_LIMIT: &str = "max_slot_wal_keep_size=1GB";
 
 /// Lets relays find whichever of the two servers accepts writes.
@@ -41,15 +42,18 @@ fn full_tier_a_failover_slot_survives_a_promotion() {
         let shop = with_both_hosts(shop, &standby);
 
         shop.install("", "routes = [{ aggregate_type = 'order', topic = 'orders' }]");
+        // `check` asserts the exit code and these words. The missing setting is reported, but does not fail the check.
         shop.check(0, &["synchronized_standby_slots"]);
         shop.sql("ALTER SYSTEM SET synchronized_standby_slots = 'standby'");
         shop.sql("SELECT pg_reload_conf()");
 
         let relay = shop.folder.leading_relay();
+        // `d1` matches no route, so it becomes a dead event. Only postbox's copy remains, which must survive the failover.
         shop.sql(&format!("{}; DELETE FROM outbox", insert("d1").replace("'order',", "'unrouted',")));
         shop.publish("a1");
         let synchronized = "SELECT count(*) FROM pg_replication_slots WHERE synced AND NOT temporary";
         until("the standby has the slot", || {
+            // The standby keeps its copy only once the primary's slot has caught up. This WAL record lets that slot advance.
             shop.sql("SELECT pg_log_standby_snapshot()");
             standby.execute("postgres", synchronized).unwrap()[0][0].as_deref() == Some("1")
         });
@@ -61,6 +65,7 @@ fn full_tier_a_failover_slot_survives_a_promotion() {
         let shop = fail_over(shop, standby);
         shop.publish("a3");
 
+        // Without the route's filter, the retry of `d1` can succeed.
         shop.configure("", "");
         let relay = shop.folder.leading_relay();
         shop.expect(&relay, "a2 a3");
@@ -83,6 +88,7 @@ fn a_promotion_without_the_slot_stops_the_stream() {
     let relay = shop.folder.leading_relay();
 
     let shop = fail_over(shop, standby);
+    // The row stays in the table, so that `recover` can find it.
     shop.sql(&insert("a1"));
     relay.stderr.wait_for("did not survive a failover");
 

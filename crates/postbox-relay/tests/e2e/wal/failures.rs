@@ -19,11 +19,13 @@ use std::net::{Ipv4Addr, TcpListener};
 #[test]
 fn a_failed_event_is_stored_in_full() {
     let shop = Shop::new();
+    // `receiver` starts a webhook server, and replaces `URL` with its address.
     let (stream, requests) = receiver("dead = 'block'\ndead_topic = 'URL/dead'\nretry = { base = '10ms' }");
     shop.install("", &stream);
     let relay = shop.folder.leading_relay();
 
     shop.publish("a13 a2 b1");
+    // The four requests are two attempts of `a13`, its dead letter, and `b1`. `a2` is blocked behind the dead event.
     let received = Vec::from_iter((0..4).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
     assert!(received.iter().any(|(head, body)| head.starts_with("post /dead") && body == "13"), "{received:?}");
 
@@ -36,6 +38,7 @@ fn a_failed_event_is_stored_in_full() {
     let id = dead["event_id"].as_str().unwrap();
     assert_eq!(shop.folder.json(&["events", "show", id, "--json"])["payload"], "13");
 
+    // The stream now prints its events. The rows are deleted and the slot has passed them, so only the copies remain.
     shop.configure("", "dead = 'block'");
     shop.folder.ok(&["events", "retry", id, "--yes"]);
     shop.expect(&shop.folder.leading_relay(), "a13 a2");
@@ -54,6 +57,7 @@ fn publish_large(shop: &Shop, first: u32, last: u32) {
 }
 
 /// Accepts requests until event `last` has arrived. Asserts that no event is missing or out of order.
+/// Duplicates are allowed. Nothing listens on `port` before this call, which therefore ends the outage.
 fn receive_through(port: u16, last: u64) {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).unwrap();
     let (sender, numbers) = std::sync::mpsc::channel();
@@ -79,6 +83,8 @@ fn an_outage_moves_events_into_the_spool_full_tier() {
     let shop = Shop::new();
     let port = free_port().unwrap();
     let stream = webhook_keys(&format!("http://127.0.0.1:{port}")) + "[relay]\nevents_max = 20";
+    // The relay spools once it is `wal_bytes_max` behind. Each round below writes about 2 MB, and far more events than the
+    // 20 that may be in flight.
     shop.install("wal_bytes_max = '1MB'", &stream);
     let relay = shop.folder.leading_relay();
     let reader = shop.sql("SELECT active_pid FROM pg_replication_slots");
@@ -99,6 +105,7 @@ fn an_outage_moves_events_into_the_spool_full_tier() {
         has_bytes("spool") && has_bytes("slot_retained")
     });
 
+    // The next relay must send the spooled events before the newer ones. The last ten are too small to start spooling.
     relay.signal("KILL");
     publish_large(&shop, 401, 600);
     let _relay = shop.folder.leading_relay();
@@ -119,13 +126,14 @@ fn a_full_spool_lets_the_slot_grow_and_loses_nothing() {
 
     publish_large(&shop, 1, 400);
     relay.stderr.wait_for("the spool is full");
+    // The events have about 4 MB. The spool may overshoot its limit of 1 MB, but must stop well short of that.
     assert!(shop.status()["slot"]["spool_bytes"].as_u64() < Some(2 << 20));
     receive_through(port, 400);
 }
 
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
-    // A pause takes effect at the next renewal.
+    // The scenario pauses the stream, which takes effect only at the next lease renewal.
     let shop = Shop::new().with_short_lease();
     let receiver = on_call::Receiver::start();
     shop.sql(&format!("{}; ALTER TABLE outbox ADD headers jsonb", super::OUTBOX));

@@ -21,6 +21,7 @@ fn existing_rows_come_first_and_then_commit_order() {
         shop.check(0, &["aggregate_id = aggregateid", "commit order", "the relay will create it", "key: a"]);
 
         let relay = shop.folder.leading_relay();
+        // `a5` is inserted before `a4`, but commits after it. The payload 9 marks the changes that must not be sent.
         shop.sql(&format!("BEGIN; {}; PREPARE TRANSACTION 'late'", insert("a5")));
         shop.sql(&format!("BEGIN; {}; ROLLBACK", insert("a9")));
         shop.sql(&format!("BEGIN; {}; SAVEPOINT s; {}; ROLLBACK TO s; COMMIT", insert("a4"), insert("a9")));
@@ -42,6 +43,7 @@ fn existing_rows_are_copied_within_events_max() {
     let shop = Shop::new();
     shop.install("", "[relay]\nevents_max = 20");
     shop.sql("INSERT INTO outbox SELECT gen_random_uuid(), 'order', n, 'placed', '1' FROM generate_series(1, 200) n");
+    // The relay copies existing rows into `wal_event`. The trigger records how many rows each statement inserts.
     shop.sql(
         "CREATE TABLE pages (size bigint);
          CREATE FUNCTION count_page() RETURNS trigger LANGUAGE plpgsql
@@ -71,6 +73,7 @@ fn begin_and_pending_select_the_existing_rows() {
     let describe = |message: &serde_json::Value| format!("{} {}", message["destination"], message["payload"]);
     let mut printed = Vec::from_iter(messages(&relay, 3).iter().map(describe));
     printed.sort();
+    // `pending` filters only the existing rows, so `main` skips `b1` but sends `b2`. `new` skips all existing rows.
     assert_eq!(printed, [r#""new" 2"#, r#""order" 1"#, r#""order" 2"#]);
 }
 
@@ -139,9 +142,11 @@ fn logical_messages_need_no_table() {
         json!({ "aggregate_type": "order", "aggregate_id": 7, "type": "placed", "payload": { "n": n } }).to_string()
     };
 
+    // These three are ignored: one is rolled back, one is not transactional, and one has another prefix.
     shop.sql(&format!("BEGIN; {}; ROLLBACK", emit("true", "outbox", &event(9))));
     shop.sql(&emit("false", "outbox", &event(9)));
     shop.sql(&emit("true", "other", &event(9)));
+    // This one becomes the dead event.
     shop.sql(&emit("true", "outbox", "no JSON"));
     shop.sql(&[1, 2].map(|n| emit("true", "outbox", &event(n))).join(";"));
     let id = "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b";
@@ -159,6 +164,7 @@ fn logical_messages_need_no_table() {
     let third = find(json!([3]));
     assert_eq!(third["id"], id);
     assert_eq!(third["headers"]["a"], "b");
+    // A message without an aggregate type gets its prefix as the type.
     assert_eq!(third["destination"], "outbox");
 
     relay.stderr.wait_for("non-transactional");
@@ -177,6 +183,8 @@ fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
     shop.folder.ok(&["migrate"]);
     let relay = shop.folder.leading_relay();
 
+    // `\x31` is the text `1`. The second message is dead, because `payload` and `data` are both names for the payload, and
+    // the third waits behind it. The configured column names apply only to the last, which has such members.
     for message in [
         json!({ "aggregate_id": "a", "payload_binary": "\\x31" }),
         json!({ "aggregate_id": "a", "payload": 2, "data": 2 }),
@@ -194,6 +202,7 @@ fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
 
 #[test]
 fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
+    // Neither the server's time zone and date style nor the padding of `char(9)` may show in the messages.
     let shop = Shop::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB timezone=Asia/Tokyo datestyle=German");
     shop.sql("CREATE TABLE outbox (id serial PRIMARY KEY, kind char(9), body jsonb, created timestamp)");
     let keys = "aggregate_type = 'kind'\ntime_zone = '+01:00'\npayload = \"convert_to(body ->> 'text', 'UTF8')\"";
@@ -216,6 +225,7 @@ fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
             &message["payload_base64"],
             &message["headers"]["ce_time"],
         ];
+        // The payload is `it's`. The time is 01:00 in the configured zone, +01:00.
         assert_eq!(fields, [key, "order", "aXQncw==", "2026-01-01T00:00:00.000000Z"]);
     }
     shop.wait_for_status("dead", 1);
@@ -224,6 +234,7 @@ fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
     shop.configure(&format!("{keys}\naggregate_id = \"body ->> 'key'\""), stream);
     shop.folder.ok(&["events", "retry", "--yes"]);
     let retried = messages(&shop.folder.leading_relay(), 1).remove(0);
+    // `x` was the third row, and the retry has kept its id.
     assert!(retried["aggregate_id"] == "x" && retried["headers"]["outbox_id"] == "3", "{retried}");
 }
 

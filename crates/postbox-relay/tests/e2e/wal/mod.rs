@@ -21,7 +21,8 @@ const OUTBOX: &str =
     "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype varchar(255) NOT NULL,
     aggregateid varchar(255) NOT NULL, type varchar(255) NOT NULL, payload jsonb)";
 
-/// Writes about 20 MB of WAL that has no events.
+/// Writes about 20 MB of WAL that has no events. `txid_current` gives the transaction an id, so that its commit flushes
+/// the WAL.
 const OTHER_WORK: &str = "SELECT pg_logical_emit_message(false, 'other', repeat('x', 20000000)); SELECT txid_current()";
 
 /// A service's database server, and the folder in which `postbox` runs.
@@ -49,11 +50,12 @@ impl Shop {
 
     fn on(version: PgVersion, settings: &str) -> Shop {
         let server = Postgres::start_with(version, &options(settings)).unwrap();
+        // With the long lease, a test fails if it depends on a renewal or an expiry without asking for `with_short_lease`.
         let folder = Folder::new().env("DATABASE_URL", &server.admin_url()).env(lease::VARIABLE, lease::LONG);
         Shop { server, folder }
     }
 
-    /// See [`lease::SHORT`].
+    /// For tests that wait for a lease to expire or be renewed. A relay notices admin operations at a renewal.
     fn with_short_lease(self) -> Shop {
         Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
@@ -83,7 +85,7 @@ impl Shop {
         self.folder.ok(&["migrate"]);
     }
 
-    /// Writes events that exist only in the WAL.
+    /// Writes events that exist only in the WAL, because the same transaction deletes their rows.
     fn publish(&self, names: &str) {
         self.sql(&format!("{}; DELETE FROM outbox WHERE xmin = pg_current_xact_id()::xid", insert(names)));
     }
@@ -120,6 +122,7 @@ impl Shop {
     /// Asserts that the relay prints exactly these events, and then a new one.
     fn expect(&self, relay: &Running, expected: &str) {
         let count = expected.split_whitespace().count();
+        // After waiting for the expected events, `z0` marks the end. A duplicate or an extra event would appear before it.
         messages(relay, count);
         self.publish("z0");
         assert_eq!(names(relay, count + 1), format!("{expected} z0").trim());
@@ -138,12 +141,15 @@ fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
     shop.publish("a2");
     crate::relay::once::once(&shop.folder, 0, 1);
 
+    // No route matches `b1`, so it is dead and blocks `b2`. Only `c1` is printed, and the exit code 3 reports the dead
+    // event.
     shop.sql(&insert("b1").replace("order.placed", "unroutable"));
     shop.publish("b2 c1");
     crate::relay::once::once(&shop.folder, 3, 1);
 
     // Asserts that `events erase` refuses unpublished events, and erases them with `--discard`.
     crate::commands::erase::erase_unpublished(&shop.folder, "order/b");
+    // The WAL cannot be read again, so the relay had stored copies of both held events.
     assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
 
     shop.publish("b3");

@@ -12,26 +12,32 @@ use crate::table::names;
 use postbox_testkit::services::PgVersion;
 
 /// Lets a stream send `a1`, stops it, and writes the retained row `a2` and the deleted row `b1`.
+/// `settings` are PostgreSQL's. They must include `max_slot_wal_keep_size`, or postbox refuses to create a slot.
 fn interrupted(settings: &str) -> Shop {
     let shop = Shop::on(PgVersion::installed(), settings);
+    // Neither the source nor the stream needs further options.
     shop.install("", "");
     let relay = shop.folder.leading_relay();
     shop.sql(&insert("a1"));
+    // This waits until the relay has printed `a1`.
     names(&relay, 1);
     relay.stop();
 
+    // PostgreSQL cannot drop or advance a slot that is still in use.
     shop.wait_for_sql("SELECT active FROM pg_replication_slots", "f");
     shop.sql(&insert("a2"));
     shop.publish("b1");
     shop
 }
 
+/// Asserts that a relay refuses to start, that `check` and `status` name the same `cause`, and that `recover` fixes it.
 fn assert_recovers(shop: &Shop, cause: &str) {
     shop.refused(&[cause, "postbox recover main"]);
     shop.check(3, &[cause]);
     let status = shop.status();
     assert!(status["slot"]["lost"] == true && status["last_error"].as_str().unwrap().contains(cause), "{status}");
 
+    // Recovery sends the rows that are still in the table, so `a1` is repeated and the deleted `b1` is lost.
     shop.folder.run(&["recover", "main"]).failed_with(2, &["2 of the 2 rows", "Cannot be recovered", "--yes"]);
     shop.folder.ok(&["recover", "main", "--yes"]);
     shop.expect(&shop.folder.leading_relay(), "a1 a2");
@@ -67,6 +73,7 @@ fn a_slot_that_another_client_has_read() {
 #[test]
 fn a_recreated_table_loses_only_the_rows_after_it() {
     let shop = interrupted("max_slot_wal_keep_size=1GB");
+    // The publication does not include the new table, so the slot has `a2` and `b1`, but only recovery finds `c1`.
     shop.sql(&format!("DROP TABLE outbox; {OUTBOX}; {}", insert("c1")));
     shop.check(3, &["events may be missing", "does not include the table"]);
 
@@ -92,6 +99,7 @@ fn a_dropped_publication() {
         let relay = shop.folder.leading_relay();
         relay.stderr.wait_for("postbox recover main");
 
+        // `a1` precedes the drop, so it comes from the slot. `a2` could only come from the table, which `--no-resend` skips.
         shop.folder.run(&["recover", "main", "--since", "1h", "--yes"]).failed_with(1, &["has no created_at"]);
         shop.folder.ok(&["recover", "main", "--no-resend", "--yes"]);
         shop.expect(&relay, "a1");

@@ -24,6 +24,7 @@ fn an_idle_outbox_in_a_busy_database_releases_wal() {
         shop.sql(&format!("SELECT restart_lsn > '{written}' FROM pg_replication_slots")) == "t"
     });
 
+    // `OTHER_WORK` wrote about 20 MB without events. `safe_bytes` is the room that is left under `max_slot_wal_keep_size`.
     let slot = shop.status()["slot"].take();
     assert!(slot["retained_bytes"].as_u64() < Some(10 << 20), "{slot}");
     assert!(slot["safe_bytes"].as_u64() > Some(0), "{slot}");
@@ -31,6 +32,7 @@ fn an_idle_outbox_in_a_busy_database_releases_wal() {
 
 #[test]
 fn unsafe_settings_are_refused() {
+    // Unlike `Shop::new`, this sets no limit on the WAL that a slot retains. `refused` asserts a relay's fatal error.
     let shop = Shop::on(PgVersion::installed(), "");
     shop.install("", "");
     shop.check(3, &["max_slot_wal_keep_size is not set"]);
@@ -79,12 +81,14 @@ fn a_standby_takes_the_slot_from_a_frozen_relay() {
     let first = shop.folder.leading_relay();
     let second = shop.folder.relay(&[]);
     shop.publish("a1");
+    // Once the slot has passed `a1`, the standby will not repeat that event.
     shop.wait_for_slot();
 
     first.signal("STOP");
     shop.publish("a2");
     shop.expect(&second, "a2");
 
+    // The first relay wakes up, and must not take the slot back. `z0` is the marker of the `expect` above.
     first.signal("CONT");
     shop.publish("a3");
     assert_eq!(names(&second, 3), "a2 z0 a3");
@@ -105,6 +109,7 @@ fn the_server_restarts_and_crashes_under_a_relay() {
 
     let count = relay.stdout.wait_until(has_a3).len();
     let mut printed = Vec::from_iter(names(&relay, count).split(' ').map(String::from));
+    // Delivery is at least once, so the restart and the crash may repeat events.
     printed.dedup();
     assert_eq!(printed.iter().filter(|name| *name == "a3").count(), 1);
     assert!(printed.starts_with(&["a1".into(), "a2".into()]), "{printed:?}");
@@ -128,12 +133,14 @@ fn retire_drops_only_a_slot_that_postbox_created() {
     shop.configure("slot = 'theirs'\npublication = 'theirs'", "");
     shop.check(0, &["will be taken over"]);
     let relay = shop.folder.leading_relay();
+    // The relay continues from the existing slot, which was created after `a1`.
     shop.expect(&relay, "a2");
     relay.stop();
 
     let config_with_stream = |stream: &str| {
         format!("[source]\ntype = 'wal'\nwal.table = 'public.outbox'\n[stream.{stream}]\nsink = 'stdout'")
     };
+    // postbox creates a slot for `second`. Configuring only `third` then leaves both earlier streams to be retired.
     shop.write_config(&config_with_stream("second"));
     shop.folder.leading_relay().stop();
     shop.write_config(&config_with_stream("third"));
@@ -148,6 +155,7 @@ fn retire_drops_only_a_slot_that_postbox_created() {
 #[test]
 fn too_many_existing_rows_leave_no_slot_behind() {
     let shop = Shop::new();
+    // A new stream first copies the table's existing rows into its spool, `wal_event`. These rows have about 2 MB.
     shop.install("spool_bytes_max = '1MB'", "");
     shop.sql(
         "INSERT INTO outbox
@@ -158,6 +166,7 @@ fn too_many_existing_rows_leave_no_slot_behind() {
     shop.refused(&["exceed spool_bytes_max"]);
     assert_eq!(shop.sql("SELECT (SELECT count(*) FROM pg_replication_slots) + count(*) FROM postbox.wal_event"), "0");
 
+    // A stream that begins now skips the existing rows.
     shop.configure("", "begin = 'now'");
     shop.expect(&shop.folder.leading_relay(), "");
 }

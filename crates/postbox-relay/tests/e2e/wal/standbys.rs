@@ -7,6 +7,7 @@ use super::{Shop, options};
 use crate::monitoring::{not_ready, ready};
 use postbox_testkit::services::PgVersion;
 
+/// By default, postbox refuses to create a slot on a server without this limit.
 const WAL_LIMIT: &str = "max_slot_wal_keep_size=1GB";
 
 fn set_synchronized_slot(shop: &Shop, slot: &str) {
@@ -23,6 +24,7 @@ fn full_tier_a_stopped_standby_only_delays_the_stream() {
         options(&format!("{WAL_LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on"));
     let mut standby = shop.server.standby_from_copy(PgVersion::V17, &settings).unwrap();
 
+    // Creates the outbox and postbox's tables, with no further keys for the source or the stream.
     shop.install("", "");
     set_synchronized_slot(&shop, "standby");
     let relay = shop.folder.leading_relay();
@@ -31,9 +33,11 @@ fn full_tier_a_stopped_standby_only_delays_the_stream() {
     standby.crash().unwrap();
     shop.publish("a1 a2");
     relay.stderr.wait_for("synchronized_standby_slots");
+    // The relay's slot is intact and only waits for the standby, so `recover` must leave it alone.
     assert!(shop.folder.ok(&["recover", "main", "--yes"]).stderr.contains("nothing to do"));
 
     standby.restart().unwrap();
+    // `z0` is the marker of the first `expect`.
     shop.expect(&relay, "z0 a1 a2");
 }
 

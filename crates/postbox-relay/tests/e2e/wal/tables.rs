@@ -31,10 +31,12 @@ fn with_two_tables() -> Shop {
 fn the_rows_of_all_tables_arrive_in_commit_order() {
     let shop = with_two_tables().with_short_lease(); // a replay is noticed at a renewal
     shop.sql(&format!("{}; {}", insert_billing("b1"), insert("a1")));
+    // `check` asserts the exit code of `postbox check`, and phrases in its output.
     shop.check(0, &["table public.billing: its inserts", "would send 1 row of public.billing"]);
 
     let relay = shop.folder.leading_relay();
     shop.sql(&format!("{}; {}; {}", insert_billing("c1"), insert("c2"), insert_billing("c3")));
+    // `a1` and `b1` predate the slot, so they are read table by table. Only the later rows come from the WAL.
     assert_eq!(names(&relay, 5), "a1 b1 c1 c2 c3");
 
     shop.sql(&format!("ALTER TABLE billing ADD note text; {}", insert_billing("c4")));
@@ -42,6 +44,7 @@ fn the_rows_of_all_tables_arrive_in_commit_order() {
 
     shop.folder.ok(&["events", "replay", "--aggregate", "order/b", "--yes"]);
     let all = messages(&relay, 8);
+    // The replay of `b1` follows the six events and the marker, and has its original id.
     assert_eq!(all[7]["id"], all[1]["id"]);
 }
 
@@ -49,6 +52,7 @@ fn the_rows_of_all_tables_arrive_in_commit_order() {
 fn a_dead_row_is_mapped_again_as_one_of_its_table() {
     let shop = with_two_tables().with_short_lease();
     let relay = shop.folder.leading_relay();
+    // The row has no aggregate type, so it is dead until the mapping below supplies a constant one.
     shop.sql("INSERT INTO billing (payload, type, aggregateid) VALUES ('1', 'billed', 'b')");
     shop.wait_for_status("dead", 1);
     let id = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0]["event_id"].take();
@@ -98,6 +102,7 @@ fn a_restored_database_keeps_the_ids_of_its_rows_and_reuses_none() {
     shop.sql(&insert_billing("a2"));
 
     let copy = Shop::new();
+    // The restored tables must not get the same OIDs as the originals by coincidence.
     copy.sql("CREATE TABLE shifts_the_object_ids ()");
     copy.configure(TABLES, "");
     let restore = format!("pg_dump '{}' | psql -qXv ON_ERROR_STOP=1 \"$DATABASE_URL\"", shop.server.admin_url());
@@ -106,6 +111,7 @@ fn a_restored_database_keeps_the_ids_of_its_rows_and_reuses_none() {
     consumer.receive(&shop.folder, 2);
 
     copy.sql(&insert_billing("c1"));
+    // A dump has no replication slot, so the copy needs a recovery, which sends `a1`, `a2` and `c1`.
     copy.check(3, &["postbox recover"]);
     copy.folder.ok(&["recover", "main", "--yes"]);
     consumer.receive(&copy.folder, 3);
@@ -116,6 +122,7 @@ fn a_restored_database_keeps_the_ids_of_its_rows_and_reuses_none() {
 fn a_rebase_leaves_the_ids_of_the_other_table() {
     let shop = with_two_tables();
     let mut consumer = Consumer::default();
+    // With a numbered key, the first table has derived ids too.
     shop.sql("ALTER TABLE outbox DROP id, ADD id serial PRIMARY KEY");
     shop.sql(&format!("{}; {}", insert("a1"), insert_billing("b1")));
     consumer.receive(&shop.folder, 2);
@@ -157,6 +164,7 @@ fn a_slot_of_another_plugin_is_replaced_only_after_an_overlap() {
 
     read_old_slot();
     shop.publish("a3");
+    // `a1` precedes the new slot, so only the old reader has it. `a2` is in the overlap, and both have it.
     shop.expect(&shop.folder.leading_relay(), "a2 a3");
     shop.check(0, &["pg_drop_replication_slot('old')"]);
 }

@@ -2,6 +2,8 @@
 //!
 //! A hot aggregate has a long backlog, which must be sent in order. The relay sets it aside as `waiting` rows in the table
 //! `held`, to reach the events behind it.
+//! It then claims those rows a few at a time, and each such claim is a share. The receiver here is the webhook's HTTP
+//! server.
 
 use crate::support::harness::until;
 use crate::support::outbox::Outbox;
@@ -42,6 +44,7 @@ fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
                 }
 
                 std::thread::sleep(Duration::from_millis(20)); // the schedule
+                // The count drops before the response, which allows the relay to open its next request.
                 requests.lock().unwrap().open -= 1;
                 let _ = connection.write_all(b"HTTP/1.1 204 No Content\r\nconnection: close\r\n\r\n");
             });
@@ -52,6 +55,7 @@ fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
 
 /// Inserts events with the payloads 1 to `count`. `aggregate` is a SQL expression of the payload `n`.
 fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
+    // Only a PostgreSQL outbox has a `database`. SQLite stores JSON as text.
     let payload = if outbox.database.is_some() { "to_json(n)" } else { "CAST(n AS text)" };
     outbox.sql(&format!(
         "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
@@ -64,6 +68,7 @@ fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
 
 fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     let requests = receiver(outbox, "");
+    // This is far more than the 8,192 events that a relay has in flight by default.
     insert(outbox, 20_000, "'hot'");
     // This event has another aggregate, and the payload 0.
     outbox.publish("order.placed");
@@ -72,6 +77,7 @@ fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
     let payloads = || requests.lock().unwrap().payloads.clone();
     until("the other event arrives", || payloads().contains(&0));
     let position = payloads().iter().position(|payload| *payload == 0).unwrap();
+    // Without parking, about 12,000 hot events would have to be sent before the other one could be claimed.
     assert!(position < 2_000, "the other event arrived after {position} hot ones");
 
     until("the hot aggregate gets a second share of its held rows", || payloads().len() > position + 300);

@@ -60,7 +60,8 @@ fn a_failing_receiver_gets_a_signed_retry_with_the_same_id() {
 
     let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is settled", || trace()["state"] == "published");
-    assert!(trace()["attempts"] == 1 && trace()["error"].is_null(), "{}", trace()); // a 500 uses no attempt
+    // The 500 used no attempt, so only the successful send counts.
+    assert!(trace()["attempts"] == 1 && trace()["error"].is_null(), "{}", trace());
     assert!(!relay.stderr.text().contains("whsec_") && !folder.ok(&["config", "print"]).stdout.contains("whsec_"));
     relay.stop();
 }
@@ -102,6 +103,7 @@ pub(crate) fn serve(answer: impl Fn(String, String) -> (u16, &'static str) + Sen
 }
 
 /// A migrated outbox with `events` events of different aggregates, and an unsigned stream to `url`.
+/// The long timeouts keep a stalled request open for the whole test. `hunter2` is a secret that only `url` may receive.
 fn outbox(url: &str, stream_keys: &str, events: usize) -> Folder {
     let folder = Folder::with_config(&format!(
         "[relay]\nsend_timeout = \"10m\"\n[stream.main]\nsink = \"webhook\"\n{stream_keys}\n[stream.main.webhook]\n\
@@ -171,6 +173,7 @@ fn an_overloaded_receiver_gets_fewer_requests_and_no_event_dies() {
         (if has_capacity { 204 } else { 503 }, "")
     });
 
+    // With a single attempt, an event would be dead if a 503 counted against it.
     let folder = outbox(&url, "retry = { attempts_max = 1 }", 80);
     let relay = folder.leading_relay();
     until("all events are accepted", || counts.lock().unwrap().accepted == 80);
@@ -185,6 +188,8 @@ fn the_response_body_is_stored_as_text_and_stays_out_of_chat() {
     let (seen, requests) = mpsc::channel();
     let url = serve(move |head, body| {
         if head.starts_with("post /live ") {
+            // A 413 makes the event dead at once. The body has a line break, a terminal escape and a NUL, which must be
+            // removed.
             return (413, "{\"error\":\r\n\"unknown currency €\x1b[2J\0\"}");
         }
         seen.send((head, body)).unwrap();
@@ -197,6 +202,7 @@ fn the_response_body_is_stored_as_text_and_stays_out_of_chat() {
     let relay = folder.leading_relay();
 
     let mut both = [(); 2].map(|()| requests.recv_timeout(DEADLINE).unwrap());
+    // The requests arrive in either order. Sorting by their heads puts `/chat` before `/dead`.
     both.sort();
     let [(_, chat), (letter, _)] = both;
     assert!(chat.contains("413") && !chat.contains("currency"), "{chat}");

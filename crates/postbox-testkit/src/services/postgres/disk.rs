@@ -8,11 +8,15 @@ use std::path::PathBuf;
 
 /// SQL that fills the disk of a server started with [`Postgres::on_a_disk_of`]. A transaction that runs it still has
 /// enough WAL space to commit.
+///
+/// `cat` consumes the output of `COPY`, and `true` hides the failure with which `dd` ends on the full disk.
 pub const FILL_DISK: &str =
     "COPY (SELECT) TO PROGRAM 'cat > /dev/null; dd if=/dev/zero bs=4k >> ../ballast 2> /dev/null; true'";
 
 /// Mounts a tmpfs that only this server sees, then runs the server in a restart loop as a service manager would.
 /// PostgreSQL exits when it cannot write WAL, and cannot start until space is freed.
+///
+/// The arguments are the size in megabytes, the mount point, the data directory to copy, and the server's command.
 const SCRIPT: &str = r#"mount -t tmpfs -o size="$1"m none "$2" && cp -a "$3" "$2" && shift 3 || exit
 while :; do "$@"; sleep 0.1; done"#;
 
@@ -35,6 +39,7 @@ impl Postgres {
             folder.display().to_string(),
             template.join("data").display().to_string(),
         ]);
+        // Mounting needs root, but PostgreSQL refuses to run as root. `NAMESPACE` makes it the user `nobody`.
         words.extend(command(NAMESPACE, &version.programs()?, &folder, port, &PgOptions::default()));
 
         let name = format!("PostgreSQL on a disk of {megabytes} MB");

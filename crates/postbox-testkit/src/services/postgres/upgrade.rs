@@ -13,6 +13,7 @@ impl Postgres {
     /// # Errors
     /// Returns the output of `pg_upgrade` if it fails.
     pub fn upgrade(&mut self) -> Result<()> {
+        // SIGINT is PostgreSQL's fast shutdown, which does not wait for clients. `pg_upgrade` needs a clean stop.
         let code = self.server.end("INT")?;
         ensure!(code == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
 
@@ -28,13 +29,16 @@ impl Postgres {
         }
         create_dir(path("upgrade"))?;
         chown_to_server_user(&folder)?;
-        version.initdb(&path("new"))?; // a copy of the template would have the same system identifier
+        // A real upgrade changes the system identifier. A copy of the test servers' template cluster would keep it.
+        version.initdb(&path("new"))?;
 
+        // `pg_upgrade` refuses to run as root.
         let mut words: Vec<_> = as_ordinary_user().iter().map(std::ffi::OsString::from).collect();
         words.push(bin.join("pg_upgrade").into());
         let mut upgrade = Command::new(&words[0]);
         upgrade.args(&words[1..]).current_dir(path("upgrade")).args(["-U", "postgres", "--no-sync"]);
         upgrade.arg("-b").arg(&bin).arg("-B").arg(&bin).arg("-d").arg(path("data")).arg("-D").arg(path("new"));
+        // It starts both clusters temporarily, and its default port would collide with that of a parallel test.
         upgrade.args(["-p", &free_port()?.to_string(), "-P", &free_port()?.to_string()]);
         cache::run(&mut upgrade, "install PostgreSQL's `pg_upgrade`")?;
 

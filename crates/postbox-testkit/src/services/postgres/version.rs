@@ -17,7 +17,9 @@ pub enum PgVersion {
     V18,
 }
 
+/// A Maven project that depends on Zonky's embedded PostgreSQL, whose JAR contains an archive of the server's binaries.
 const POM: &str = include_str!("../../../resources/postgres.pom.xml");
+/// A script that prints the installed server's major version and program folder, or nothing if there is none.
 const FIND: &str = include_str!("../../../resources/find-postgres.sh");
 
 static INSTALLED: LazyLock<Installation> = LazyLock::new(find_installed);

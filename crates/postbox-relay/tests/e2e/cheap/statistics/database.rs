@@ -76,7 +76,8 @@ impl Database {
 
     /// Gathers the planner's statistics.
     ///
-    /// PostgreSQL keeps the empty pages, as autovacuum does in a busy table. It then expects no rows at any size.
+    /// `TRUNCATE false` keeps a table's empty pages, as autovacuum does in a busy table. Without rows, PostgreSQL
+    /// records zero rows per page, and so expects none however much the table grows.
     pub(super) fn analyze(&self) {
         if let Database::Postgres(_) = self {
             self.sql("VACUUM (ANALYZE, TRUNCATE false)");
@@ -84,6 +85,7 @@ impl Database {
         }
 
         let tables = self.sql("SHOW FULL TABLES FROM postbox WHERE table_type = 'BASE TABLE'");
+        // Only MariaDB executes a `/*M! */` comment. The clause also gathers its engine-independent statistics.
         let analyze = |table: &String| format!("ANALYZE TABLE postbox.{table} /*M! PERSISTENT FOR ALL */;");
         self.sql(&String::from_iter(tables.iter().map(analyze)));
     }
@@ -151,6 +153,7 @@ fn rows_of(plan: &str) -> u64 {
     let mut loops = 0.0;
     let mut most = 0;
     for line in plan.lines() {
+        // A plan gives averages per loop. A "Removed by" line has no count of loops, and uses that of the step above it.
         loops = number_after(line, " loops=").unwrap_or(loops);
 
         let labels = ["actual rows=", "Removed by Filter: ", "Removed by Join Filter: "];

@@ -4,6 +4,9 @@
 //!
 //! Events of the type `later` are due next month, so the relay holds them: it tracks them in `table_held`. A type's part
 //! before the dot is its aggregate type, so `slow.first` and `slow.second` must stay in order.
+//!
+//! With 100 or more delayed rows, a poll reads only the due rows and the unseen keys, which here are row ids: those above
+//! the highest one, and the gaps below it. `enqueue` publishes events and runs `postbox relay --once`.
 
 use super::database::Database;
 use super::{FLAT_ROWS_MAX, STDOUT, enqueue, publish_sql};
@@ -24,6 +27,7 @@ fn assert_polls_are_flat(database: &Database, relay: &Running) {
         deliver(database, relay, "new.first");
         deliver(database, relay, "new.second");
     });
+    // Each entry is a statement's count of rows read, and its text. The column alias identifies the polls.
     let polls = Vec::from_iter(reads.iter().filter(|(_, text)| text.contains("AS postbox_key")));
 
     // One poll may be the full scan that runs once a minute.
@@ -54,10 +58,12 @@ fn mysql_polls_find_a_late_commit_and_reused_keys() {
     let database = Database::mysql();
     let folder = database.install(STDOUT);
 
-    // Old events, with a gap after each of the first 300, and an open transaction before the others.
+    // The first 300 events leave more gaps than the 16 that the relay tracks. An open transaction has a key before the
+    // others.
     database.sql(&format!("SET auto_increment_increment = 2; {}", publish_sql("later", 300)));
     let mut writer = database.begin(&publish_sql("slow.first", 1));
     enqueue(&database, &folder, "later", 300);
+    // The relay closes gaps only below a row that has long been held, so this ages the rows by an hour.
     database.sql("UPDATE postbox.table_held SET changed_at = changed_at - 3600000000");
 
     let relay = folder.leading_relay();
@@ -68,7 +74,7 @@ fn mysql_polls_find_a_late_commit_and_reused_keys() {
     assert_precedes(&relay, "slow.first", "slow.second");
     until("the events are marked", || database.count("outbox WHERE published_at IS NULL") == 600);
 
-    // The second event gets a key that the relay has not seen.
+    // TRUNCATE restarts the keys, so the first event reuses one that the relay has seen. The second gets an unseen key.
     let events = [publish_sql("reused.first", 1), publish_sql("reused.second", 1)].join("; SET insert_id = 10000; ");
     database.sql(&format!("TRUNCATE postbox.outbox; BEGIN; {events}; COMMIT"));
     relay.stdout.wait_for("reused.second");
@@ -97,6 +103,7 @@ fn mysql_polls_keep_the_order_of_a_row_that_is_pending_again() {
 fn mysql_polls_work_before_the_migration_and_are_flat_after_it() {
     let database = Database::mysql();
     let folder = database.install(STDOUT);
+    // This takes the outbox back to version 1, which lacks the index that flat polls need.
     database.sql(
         "ALTER TABLE postbox.outbox DROP KEY outbox_due;
          DELETE FROM postbox.migration WHERE part = 'outbox' AND version = 2",

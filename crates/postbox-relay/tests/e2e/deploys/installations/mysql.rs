@@ -1,6 +1,8 @@
 //! Tests that two installations on one MySQL server, such as production and staging, do not share an outbox by accident.
 //!
-//! All databases of a MySQL server share the default schema, so each test has a server of its own.
+//! On MySQL, postbox's schema is a database, named `postbox` by default whatever the URL says. The outbox and each consumer
+//! in it therefore belong to the URL's database of the first process that migrates or serves them. Other databases are
+//! refused, unless they set `source.schema`. Since that schema is server-wide, each test has a server of its own.
 
 use crate::support::harness::{Folder, until};
 use postbox_testkit::services::MariaDb;
@@ -33,7 +35,7 @@ fn delivered(folder: &Folder) -> usize {
     folder.ok(&["relay", "--once"]).stdout.lines().count()
 }
 
-/// A consumer whose broker accepts connections, and never answers.
+/// A consumer whose broker accepts connections, and never answers. Ownership is decided in the database, without messages.
 fn receiver(name: &str, broker: &TcpListener) -> String {
     let address = broker.local_addr().unwrap();
     format!("[receive.{name}]\nfrom = 'redis'\ntopics = ['orders']\nredis.url = 'redis://{address}'")
@@ -94,6 +96,7 @@ fn a_receivers_consumer_belongs_to_one_database() {
     let server = server();
     let broker = TcpListener::bind("127.0.0.1:0").unwrap();
     let production = service(&server, "shop", &receiver("mail", &broker));
+    // The schema is installed from the printed script, so that it is the receiver that takes ownership.
     sql(&server, &production.ok(&["migrate", "--print"]).stdout);
     let _running = production.start(&["receive"]);
     until("it has registered", || sql(&server, "SELECT consumer FROM postbox.queue_consumer") == "mail");
@@ -112,6 +115,7 @@ fn a_receivers_consumer_belongs_to_one_database() {
 fn one_installation_may_have_several_urls_and_services() {
     let server = server();
     let shop = service(&server, "shop", PRINTS);
+    // An administrator's URL names a system database such as `mysql`, which never becomes an owner.
     service(&server, "mysql", PRINTS).ok(&["migrate"]);
 
     // A database becomes the schema's owner when its relay runs, but not through `status`.
@@ -121,6 +125,8 @@ fn one_installation_may_have_several_urls_and_services() {
 
     sql(&server, "CREATE USER writer; CREATE USER relay; GRANT SELECT ON shop.* TO relay");
     sql(&server, &shop.ok(&["migrate", "--print", "--roles", "writer,relay"]).stdout);
+    // The first two URLs identify no application, and the third relay names the schema on purpose. The fourth has only the
+    // printed grants, which must suffice.
     for relay in [
         service(&server, "postbox", PRINTS),
         service(&server, "", PRINTS),
@@ -131,6 +137,7 @@ fn one_installation_may_have_several_urls_and_services() {
         assert_eq!(delivered(&relay), 1);
     }
 
+    // The outbox and each consumer are owned separately, so `billing` may add its own consumer and the other parts.
     let broker = TcpListener::bind("127.0.0.1:0").unwrap();
     service(&server, "billing", &receiver("invoices", &broker)).ok(&["migrate"]);
     service(&server, "billing", "").ok(&["migrate", "inbox", "requests", "queue"]);
@@ -145,6 +152,7 @@ fn a_renamed_database_keeps_its_outbox() {
     before.ok(&["migrate"]);
     before.ok(&PUBLISH);
 
+    // MySQL cannot rename a database, so a rename ends with dropping the old one. The next relay then takes ownership.
     sql(&server, "DROP DATABASE billing");
 
     assert_eq!(delivered(&service(&server, "shop", PRINTS)), 1);
@@ -154,6 +162,7 @@ fn a_renamed_database_keeps_its_outbox() {
 #[test]
 fn tenants_with_one_name_do_not_share_a_default_schema() {
     let server = server();
+    // Both platforms list one tenant, `shop`. Its URL names the database `shop` in one, and `shop_staging` in the other.
     let platform = |database: &str, setting: &str| {
         let url = server.url(database);
         service(&server, "", &format!("{setting}\n{PRINTS}\n[tenants]\nquery = \"SELECT 'shop'\"\nurl = '{url}'"))

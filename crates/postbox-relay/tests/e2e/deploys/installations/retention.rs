@@ -21,7 +21,7 @@ fn configure(folder: &Folder, settings: &str) {
     std::fs::write(folder.file("postbox.toml"), format!("{settings}\n{PRINTS}")).unwrap();
 }
 
-/// Runs a relay with these settings, which never gets the lease.
+/// Runs a relay with these settings, which never gets the lease. Even a standby must store them in the database.
 fn stand_by_with(folder: &Folder, settings: &str) {
     let leader = folder.leading_relay();
 
@@ -41,6 +41,7 @@ fn postgres_keeps_its_stored_period() {
     outbox.configure("source.retention = '90d'");
     folder.ok(&["migrate"]);
 
+    // Without the key, none of these ways to migrate may replace the stored 90 days, which are 7,776,000 seconds.
     outbox.configure("");
     let run = folder.ok(&["run", "--migrate", "--consumer", "mail", "--", "/bin/true"]);
     assert!(!run.stderr.contains("retention"), "{run:?}");
@@ -76,6 +77,7 @@ fn the_stored_period_applies(folder: &Folder, age_events: impl Fn(), count: impl
     };
 
     configure(folder, "");
+    // Separate runs give each event its own cursor row on SQLite, so that each can get a different age.
     for _ in 0..3 {
         folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
         folder.ok(&["relay", "--once"]);
@@ -94,6 +96,7 @@ fn the_stored_period_applies(folder: &Folder, age_events: impl Fn(), count: impl
 #[test]
 fn sqlite_keeps_its_stored_period() {
     let outbox = Outbox::sqlite();
+    // A cursor row records, in milliseconds, when the events up to `last_id` were published.
     let age = "UPDATE postbox.cursor SET at = at - 86400000 * CASE last_id WHEN 3 THEN 10 WHEN 2 THEN 60 ELSE 100 END";
 
     the_stored_period_applies(&outbox.folder, || outbox.sql(age), || outbox.number(COUNT));
@@ -128,6 +131,7 @@ fn mongodb_keeps_its_stored_period_full_tier() {
         assert_eq!(folder.run(&["relay", "--once"]).code, Some(3));
         folder.ok(&["events", "discard", "--state", "dead", "--yes"]);
 
+        // Each round ages all discarded events by 50 days. They end up 100 and 50 days old, on either side of the period.
         let age = doc! { "$inc": { "changed_at": -50 * DAY * 1_000_000 } };
         runtime.block_on(state.update_many(doc! { "state": "discarded" }, age).into_future()).unwrap();
     }
@@ -159,6 +163,7 @@ fn a_relay_without_the_archive_keeps_expired_events(outbox: &Outbox) {
     let warning = relay.stderr.wait_for("so it keeps expired events");
     assert_eq!(outbox.number(COUNT), 1);
 
+    // The warning's hint names the command that ends archiving.
     let command = warning.split('`').nth(1).unwrap();
     assert_eq!(folder.shell(command).code, Some(0), "{command}");
     until("the event is removed", || outbox.number(COUNT) == 0);

@@ -29,6 +29,7 @@ impl Shop {
         let end_connections = "SELECT pg_terminate_backend(pid)
              FROM pg_stat_activity
              WHERE datname = current_database() AND pid <> pg_backend_pid()";
+        // A receiver recognizes a restored dump by the new OID of `queue_topic`, so the other tables can stay.
         let recreate = format!(
             "{end_connections};
              ALTER TABLE postbox.queue_topic RENAME TO replaced;
@@ -48,6 +49,7 @@ impl Shop {
             )
         };
 
+        // The lock keeps a running receiver from storing a batch between the copies of two tables.
         self.sql(&format!(
             "BEGIN; SELECT 1 FROM postbox.queue_receiver FOR UPDATE; {prelude} {} COMMIT",
             TABLES.map(copy).concat()

@@ -31,6 +31,7 @@ impl Nats {
         let command = format!("SUB {inbox} {inbox}\r\nHPUB {subject} {inbox} {sizes}\r\n");
         self.0.get_mut().write_all(&[command.as_bytes(), &headers, &message.body, b"\r\n"].concat()).unwrap();
 
+        // Skip the protocol's own lines, such as `INFO` and `MSG`. Only the reply's body starts with a brace.
         let mut lines = (&mut self.0).lines().map(Result::unwrap);
         lines.find(|line| line.starts_with('{')).unwrap().parse().unwrap()
     }
@@ -63,6 +64,7 @@ impl Scene {
         Nats(BufReader::new(socket))
     }
 
+    /// The test kit gives the stream NAME the subject `allowed.NAME`, to which even its restricted user may publish.
     pub(super) fn nats_stream(&self) -> &str {
         self.topic.trim_start_matches("allowed.")
     }
@@ -75,6 +77,7 @@ impl Scene {
         pattern
     }
 
+    /// The name of the receiver's durable consumer, which is NATS's equivalent of a consumer group.
     fn nats_consumer(&self) -> String {
         format!("billing-{}", self.topic.replace('.', "_"))
     }
@@ -103,6 +106,7 @@ impl Scene {
     /// Returns an offset for each partition, which `choose` picks from its low and high watermarks. Waits until each
     /// partition has a leader.
     fn kafka_offsets(&self, choose: impl Fn(i64, i64) -> i64) -> TopicPartitionList {
+        // With `read_committed`, the high watermark would stop at the first open transaction.
         let client: BaseConsumer = self.kafka().set("isolation.level", "read_uncommitted").create().unwrap();
         let mut offsets = TopicPartitionList::new();
 
@@ -129,12 +133,14 @@ impl Scene {
             producer.send_result(record).map_err(|(error, _)| error).unwrap()
         };
 
+        // Collecting enqueues all messages before the first wait, so that the producer can batch them.
         for delivery in Vec::from_iter(messages.iter().map(send)) {
             self.runtime.block_on(delivery).unwrap().map_err(|(error, _)| error).unwrap();
         }
     }
 
-    /// Creates a producer with one additional setting.
+    /// Creates a producer with one additional setting. Idempotence keeps the order across retries, and the high size limit
+    /// leaves it to the broker to refuse a large message.
     pub(super) fn kafka_producer(&self, key: &str, value: &str) -> FutureProducer {
         let mut config = self.kafka();
         config
@@ -163,6 +169,7 @@ impl Scene {
                 }
             }
             _ => {
+                // For the other brokers, `target` is the test kit's handle on the queue.
                 let queue = self.target.as_ref().unwrap();
                 for message in messages {
                     self.runtime.block_on(queue.send_foreign(message)).unwrap();
@@ -171,7 +178,7 @@ impl Scene {
         }
     }
 
-    /// Produces messages such as `a1 a2 b1`.
+    /// Produces messages such as `a1 a2 b1`. Each name is a message's type and id, and its letter is the aggregate.
     pub(super) fn write(&self, names: &str) {
         self.produce(&Vec::from_iter(names.split(' ').map(foreign)));
     }
@@ -231,6 +238,7 @@ impl Scene {
                 let operation = format!("CONSUMER.DELETE.{}.{}", self.nats_stream(), self.nats_consumer());
                 self.nats().try_api(&operation, &Value::Null)["success"] == true
             }
+            // `XGROUP DESTROY` fails if the key is missing, as it is after `recreate`.
             _ => self.redis("EXISTS KEY") && self.redis("XGROUP DESTROY KEY billing"),
         }
     }

@@ -23,10 +23,13 @@ fn no_message_takes_the_id_of_another(sink: &'static str) {
     let postbox_message =
         |name| anonymous(name).header("event_id", ID).header("event_type", name).header("aggregate_type", "order");
     scene.produce(&[
+        // The `id` of these two differs from their `message_id`. The receiver does not guess which one to use.
         foreign("a1").header("id", "42"),
         foreign("a2").header("id", "42"),
+        // A CloudEvent's id is unique only within its source, so these two are different events.
         cloudevent("b1", "/shop"),
         cloudevent("b2", "/bank"),
+        // A dead letter has the id of its event, `c1`. It is stored as dead, so that `c1` does not count as a duplicate.
         postbox_message("c0")
             .header("dead-reason", "too large")
             .header("dead-attempts", "1")
@@ -44,6 +47,7 @@ fn no_message_takes_the_id_of_another(sink: &'static str) {
     let errors = shop.sql("SELECT error FROM postbox.queue").concat().concat();
     assert!(errors.contains("\"header:message_id\"") && errors.contains("set dead_letters"), "{errors}");
 
+    // With the hint's setting, a retry decodes both. `receives` asserts that exactly these events are applied.
     scene.configure(&scene.topic, "fields.event_id = 'header:message_id'");
     shop.events("retry", &[]);
     scene.receives("a1 a2");
@@ -56,6 +60,7 @@ fn assert_one_lane(scene: &Scene, names: &[&str]) {
     until("all are stored", || shop.received() == names.len());
 
     for name in names {
+        // While one event is leased, a second worker gets nothing.
         let lease = shop.next(1);
         assert_eq!(shop.take(1).events, "");
         assert_eq!(shop.complete(lease), *name);
@@ -65,6 +70,7 @@ fn assert_one_lane(scene: &Scene, names: &[&str]) {
 fn the_brokers_key_keeps_the_order(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let keyed = |name: &str| Foreign { key: "a".into(), body: "{}".into(), ..Foreign::default() }.header("type", name);
+    // The formats and aggregate types differ. Only the broker's key connects the three messages.
     scene.produce(&[
         keyed("a1").header("event_id", ID),
         keyed("a2").header("event_id", "2").header("aggregate_type", "payment"),
@@ -77,6 +83,7 @@ fn the_brokers_key_keeps_the_order(sink: &'static str) {
 #[test]
 fn the_subjects_under_a_nats_wildcard_keep_one_order() {
     let scene = Scene::new("nats", "");
+    // `add_subjects` returns the wildcard `TOPIC.>`, and makes the NATS stream store the subjects that match it.
     scene.configure(&scene.add_subjects(), "fields.aggregate_id = 'json:order'");
 
     for name in ["placed", "paid"] {
@@ -100,12 +107,14 @@ fn a_binary_header_survives(sink: &'static str) {
          FROM postbox.queue
          WHERE headers ->> 'type' = 'a2'",
     );
+    // PostgreSQL's text cannot hold a NUL. The header is escaped, and a second one has its exact bytes in base64.
     assert_eq!(stored, [["0100ff", r"a\x00b", "YQBi"]]);
     assert_eq!(scene.shop.apply(3), "a1 a2 a3");
 }
 
 fn check_shows_recent_messages(sink: &'static str) {
     let scene = Scene::new(sink, "");
+    // The first has only its position as an id, the second would clear a terminal, and the third has conflicting ids.
     scene.produce(&[anonymous("a1"), foreign("a\x1b[2J"), foreign("a3").header("id", "42")]);
 
     let report = scene.check();
@@ -133,6 +142,7 @@ fn new_id_rules_need_the_setting_and_an_empty_queue() {
     scene.configure(&scene.topic, "recognition = 'whole'");
     scene.produce(&[cloudevent("a2", "/bank")]);
     let receiver = shop.receiver();
+    // `a1` is still queued under the old rules. The receiver switches, and reads `a2`, only after `a1` is applied.
     not_ready(&receiver, "database", &["once its queue is empty"]);
     assert_eq!(shop.apply(2), "a1 a2");
 }

@@ -21,14 +21,17 @@ fn a_message_costs_at_most_one_statement(sink: &'static str) {
     let shop = &scene.shop;
     shop.sql(&format!("ALTER DATABASE {} SET log_statement = 'all'", shop.database));
 
+    // The relay's outbox is in SQLite, so its statements are not in PostgreSQL's log.
     let _relay = shop.folder.relay(&["--config", "relay.toml"]);
     let receiver = shop.receiver();
+    // Startup, the first event and the deletion of expired inbox ids cost extra statements, so the count begins after them.
     shop.deliver("a0");
     ready(&receiver);
     until("the first round of expiry is over", || log().contains("inbox_expired_ranges()"));
 
     let started = Instant::now();
     let before = statements();
+    // Each event is stored before the next is published, so each is a batch of its own and needs at least one statement.
     for number in 1..=EVENTS {
         shop.deliver(&format!("a{number}"));
     }

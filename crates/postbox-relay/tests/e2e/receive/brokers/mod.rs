@@ -41,6 +41,8 @@ macro_rules! on_brokers {
 use on_brokers;
 
 /// A new topic, and a shop whose stream writes to it and whose consumer reads it.
+///
+/// A `Shop` has an outbox in SQLite, and a database with the queue of the consumer `billing`.
 struct Scene {
     shop: Shop,
     sink: &'static str,
@@ -83,6 +85,7 @@ impl Scene {
         runtime: Runtime,
     ) -> Scene {
         let (topic, options) = target.as_ref().map_or_else(kafka_topic, |target| (target.topic(), target.options()));
+        // `direct` configures a shop without a broker, and `configure` replaces that configuration below.
         let mut shop = Shop::direct(server, "");
         for (name, value) in target.iter().flat_map(|target| target.environment()) {
             shop.folder = shop.folder.env(name, &value);
@@ -96,8 +99,11 @@ impl Scene {
     /// Writes `postbox.toml`, in which the consumer reads `topic`, and `relay.toml`.
     fn configure(&self, topic: &str, consumer: &str) {
         let Scene { sink, options, .. } = self;
+        // SNS and EventBridge cannot be read, so the consumer reads the SQS queue to which they deliver.
         let from = if ["sns", "eventbridge"].contains(sink) { "sqs" } else { sink };
+        // The tests share one Kafka broker, where they would all use the default group, `billing`.
         let group = if *sink == "kafka" { format!("group = '{}'\n", self.topic) } else { String::new() };
+        // `lease` is the lease of a worker, which must not expire while a test holds events.
         self.shop.configure(
             &format!("sink = '{sink}'\nroutes = [{{ topic = '{}' }}]\n[stream.main.{sink}]\n{options}", self.topic),
             &format!(
@@ -139,6 +145,7 @@ impl Scene {
         ready(&receiver);
         receiver.stop();
 
+        // A worker finds no further event, such as a duplicate.
         assert_eq!(self.shop.take(1).events, "");
     }
 
@@ -155,6 +162,7 @@ impl Scene {
 /// Creates a topic with three partitions. Returns its name and the connector's settings.
 fn kafka_topic() -> (String, String) {
     let topic = crate::kafka::topic_name();
+    // The tests in `sizes` send messages of 16 MiB.
     Kafka::shared().create_topic(&topic, 3, &[("max.message.bytes", "20000000")]).unwrap();
     (topic, format!("brokers = '{}'\n", Kafka::shared().bootstrap()))
 }

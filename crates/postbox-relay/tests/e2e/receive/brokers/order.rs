@@ -4,6 +4,7 @@
 //!
 //! A receiver moves a broker's messages into a consumer's queue table. `a2` names an event of the aggregate `a`.
 //! `scene.write` produces `a` to the first partition, `b` to the second, and so on.
+//! A topic starts with three partitions. `foreign` builds a message from a producer other than postbox.
 
 use super::{Scene, Server, foreign};
 use crate::monitoring::ready;
@@ -22,10 +23,12 @@ crate::receive::on_both! {
 fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
     let scene = Scene::new("kafka", "batch_max = 50");
     let shop = &scene.shop;
+    // The receiver runs once and applies `a0`, so that its stored position has the original three partitions.
     scene.write("a0");
     scene.receives("a0");
 
-    // The old partitions take many fetches, and the new ones few.
+    // The payloads have 8 kB, so the old partitions take many fetches, and a new one could overtake them. The event type
+    // records the order of writing.
     let send = |first: u32, last: u32| {
         shop.outbox_sql(&format!(
             "WITH RECURSIVE numbers (n) AS (SELECT {first} UNION ALL SELECT n + 1 FROM numbers WHERE n < {last})
@@ -35,6 +38,8 @@ fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
         ));
         scene.relay();
     };
+
+    // Growth to a multiple of the partition count moves keys only into new partitions, so their order can be kept.
     send(1, 800);
     scene.set_partitions(6);
     send(801, 1600);
@@ -59,6 +64,7 @@ fn a_new_kafka_partition_waits_for_the_old_ones_across_a_restart() {
     let shop = &scene.shop;
     let receiver = shop.receiver();
     ready(&receiver);
+    // Four is no multiple of three, so the receiver warns. That shows that it has noticed the growth.
     scene.set_partitions(4);
     receiver.stderr.wait_for("moves keys between the old partitions");
 
@@ -71,9 +77,11 @@ fn a_new_kafka_partition_waits_for_the_old_ones_across_a_restart() {
     producer.begin_transaction().unwrap();
     scene.produce_with(&producer, &[foreign("a0")]);
     scene.write("a1");
+    // The key `d` selects the new partition, while the header keeps `a2` in the aggregate `a`.
     scene.produce(&[Foreign { key: "d".into(), ..foreign("a2") }]);
     receiver.stderr.wait_for(WAITING);
 
+    // The other old partitions are still read meanwhile.
     scene.write("b1");
     assert_eq!(shop.apply(1), "b1");
     receiver.stop();
@@ -116,7 +124,8 @@ fn count_lanes(scene: &Scene, id: &str) -> usize {
     scene.shop.sql(&lanes)[0][0].parse().unwrap()
 }
 
-/// An aggregate's first event gets the lane that release 0.4.0 gives it.
+/// A CloudEvent on Kafka gets its lane from its topic, and other messages get theirs from their aggregate type. An event
+/// must use the other lane instead if its aggregate already has events there.
 fn a_switch_between_the_queue_and_kafka_keeps_the_lane(server: Server) {
     let scene = Scene::on(server, "kafka", "");
 
@@ -127,10 +136,12 @@ fn a_switch_between_the_queue_and_kafka_keeps_the_lane(server: Server) {
     deliver(&scene, "queue", "a5 b4 c3");
     assert_eq!(["a", "b", "c"].map(|id| count_lanes(&scene, id)), [1; 3]);
 
+    // No lease is completed, so each lane yields only its first event. A fourth event would reveal a second lane.
     let due = [(); 4].map(|()| scene.shop.take(1).events);
     assert_eq!(due, ["a1", "b1", "c1", ""]);
 }
 
+/// The payment has the same id as the order, and opens the topic's lane for that id. `a2` must still join `a1` in its lane.
 fn a_shared_kafka_key_does_not_change_the_lane(server: Server) {
     let scene = Scene::on(server, "kafka", "");
     let payment = "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload)

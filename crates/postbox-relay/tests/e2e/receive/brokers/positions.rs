@@ -61,6 +61,7 @@ fn assert_rewinds(scene: &Scene) {
     assert_eq!(scene.gaps(), NO_GAPS);
 }
 
+/// The backup has no position to rewind to, so an operator must choose one with `postbox seek`.
 fn a_restore_from_before_the_first_read_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.shop.back_up();
@@ -76,6 +77,7 @@ fn a_restore_from_before_the_first_read_leaves_a_gap(sink: &'static str) {
     assert_eq!(scene.shop.apply(1), "a1");
 }
 
+/// These brokers delete a message once it is acknowledged, so the receiver cannot rewind and can only report the loss.
 fn a_queue_leaves_a_gap_for_lost_commits(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let shop = &scene.shop;
@@ -98,6 +100,7 @@ fn a_queue_leaves_a_gap_for_lost_commits(sink: &'static str) {
     shop.folder.run(&["seek", "billing", "--to", "start"]).failed_with(2, &["has no position"]);
 }
 
+/// A promoted standby may lack the last commits, which RabbitMQ cannot deliver again. A second start adds no second gap.
 #[test]
 fn full_tier_a_promoted_standby_leaves_a_gap_behind_a_queue() {
     let primary = Postgres::start(PgVersion::installed()).unwrap();
@@ -119,6 +122,8 @@ fn full_tier_a_promoted_standby_leaves_a_gap_behind_a_queue() {
     assert_eq!([gaps_on(&standby), gaps_on(&standby)], [1, 1]);
 }
 
+/// `begin = 'now'` skips `a1`. It would also skip `a2` and `a3` if the receiver began anew, instead of at its stored
+/// position.
 fn a_lost_group_continues_where_it_was(sink: &'static str) {
     let scene = Scene::new(sink, "begin = 'now'");
     scene.write("a1");
@@ -177,6 +182,7 @@ fn a_topic_recreated_during_startup_leaves_a_gap(sink: &'static str) {
     run("BEGIN");
     run("LOCK TABLE postbox.queue_topic IN SHARE MODE");
 
+    // The lock stops the receiver at its first write, so that the topic can be replaced at exactly that point.
     let _receiver = shop.receiver();
     let waiting = "SELECT 1
                    FROM pg_locks
@@ -208,6 +214,7 @@ fn a_topic_recreated_after_a_seek_leaves_a_gap(sink: &'static str) {
 fn only_unread_messages_leave_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
 
+    // The gaps add up. `a1` is trimmed before the consumer has a position, so only the loss of `a4` and `a5` counts.
     for (written, kept, gaps) in [("a1 a2", "a2", 0), ("a3", "a3", 0), ("a4 a5 a6", "a6", 1), ("a7", "a7", 1)] {
         scene.write(written);
         scene.trim(1);
@@ -215,6 +222,7 @@ fn only_unread_messages_leave_a_gap(sink: &'static str) {
         assert_eq!(scene.gaps().len(), gaps, "{:?}", scene.gaps());
     }
 
+    // Kafka numbers its messages from 0 and NATS from 1. For Redis, the gap gives the number of lost entries.
     let lost = match sink {
         "kafka" => "offsets 3 to 4",
         "nats" => "messages 4 to 5",
@@ -248,12 +256,15 @@ fn redis_counts_its_gaps_after_a_deletion() {
     scene.trim(1);
     scene.receives("a9");
 
+    // The first gap is entry 5, because entry 2 had been read before its deletion. The second is entries 7 and 8.
     let gaps = scene.gaps();
     assert_eq!(gaps.len(), 2, "{gaps:?}");
     assert!(gaps[0].contains("entries: 1,"), "{gaps:?}");
     assert!(gaps[1].contains("entries: 2,"), "{gaps:?}");
 }
 
+/// Without a stored position, a receiver starts where the broker's group is. Afterwards, it starts at the lower of the two,
+/// because a group that was moved ahead looks the same as a restored database.
 fn an_adopted_group_can_only_rewind_the_consumer(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.write("a1");
@@ -268,6 +279,7 @@ fn an_adopted_group_can_only_rewind_the_consumer(sink: &'static str) {
     scene.receives("a3");
     assert!(scene.check().contains("postbox seek billing --to end"), "the hint remains after the group has moved back");
 
+    // All three messages are read again, and the inbox drops the two that were applied.
     scene.move_group_to_start();
     scene.receives("a1");
     assert_eq!(scene.gaps(), NO_GAPS);
@@ -293,6 +305,7 @@ fn seek_previews_and_moves_a_running_receiver(sink: &'static str) {
     let _receiver = shop.receiver();
     assert_eq!(shop.apply(1), "a4");
 
+    // Each seek reaches one of the skipped events. The inbox drops the others as duplicates.
     for (to, name) in [(&*between, "a3"), ("start", "a2")] {
         assert!(seek(to, "--yes").contains("reads messages again"));
         assert_eq!(shop.apply(1), name);
@@ -312,6 +325,7 @@ fn seek_does_not_go_back_past_a_change_of_ids_on_postgres_or_mysql() {
         scene.receives("a1");
         scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--dry-run"]);
 
+        // Ids now come from the position in the broker, so the inbox would not recognize `a1` if it were read again.
         scene.configure(&scene.topic, "fields.event_id = 'position'");
         scene.shop.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
         scene.write("a2");
@@ -362,6 +376,8 @@ fn a_nats_stream_is_read_from_where_it_diverged() {
     assert_eq!(scene.gaps().len(), 1);
 }
 
+/// To keep a position, the receiver queries stored messages, but a leaf node disconnects if a reply exceeds `max_payload`.
+/// So a stream without a size limit (-1) gets no position, and `postbox check` asks for a limit of some size "or less".
 #[test]
 fn a_nats_leaf_node_has_a_position_only_if_every_reply_fits() {
     let port = postbox_testkit::services::free_port().unwrap();
@@ -382,6 +398,7 @@ fn a_nats_leaf_node_has_a_position_only_if_every_reply_fits() {
     }
 }
 
+/// The receiver reads only committed records, so the group is beyond the end that it can see. That must not count as a gap.
 /// The group's previous consumer has read uncommitted records.
 #[test]
 fn a_kafka_group_may_be_past_an_open_transaction() {
@@ -423,6 +440,7 @@ fn other_nats_subjects_may_expire_beside_an_idle_consumer() {
     scene.shop.apply(1);
 
     scene.nats().request(&format!("{}.other", scene.topic), &foreign("b1"));
+    // `checked` is the sequence number up to which the receiver has looked for gaps.
     let read_checked = "SELECT position::json ->> 'checked' FROM postbox.queue_topic";
     until("the receiver has passed the other subject's message", || scene.shop.sql(read_checked) == [["2"]]);
     scene.trim(0);
@@ -454,6 +472,7 @@ fn a_restore_leaves_a_gap_if_nats_deletes_on_ack() {
     }
 }
 
+/// The user `old` lacks the permissions that stored positions need. It must still receive, and `postbox check` names them.
 #[test]
 fn the_permissions_of_release_0_3_still_suffice() {
     let server = Nats::start(&format!(

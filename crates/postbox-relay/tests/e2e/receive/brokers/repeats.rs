@@ -17,7 +17,8 @@ on_brokers!(a_seek_repeats_only_with_consent: kafka nats redis);
 on_brokers!(an_old_unread_message_is_applied: kafka nats redis);
 
 impl Scene {
-    /// Empties the inbox, as if every message so far were older than its retention.
+    /// Empties the inbox, as if every message so far were older than its retention. The horizon records up to which time
+    /// the inbox has forgotten ids.
     fn expire_inbox(&self) {
         let now = if self.shop.server == Server::Postgres { "now()" } else { "utc_timestamp(6)" };
         self.shop.sql(&format!(
@@ -44,6 +45,7 @@ fn a_rewound_group_repeats_nothing_on_mysql() {
 fn assert_repeats_are_discarded(scene: &Scene) {
     scene.write("a1 a2");
     scene.receives("a1 a2");
+    // `a3` is also older than the horizon, but it has never been read, so it cannot be a repeat.
     scene.write("a3");
     scene.expire_inbox();
 
@@ -80,10 +82,12 @@ fn an_old_unread_message_is_applied(sink: &'static str) {
     scene.write("a1");
     scene.expire_inbox();
 
+    // Skipping a message does not count as reading it.
     scene.seek("end", &[]);
     scene.seek("start", &[]);
     scene.receives("a1");
 
+    // The topic is deleted and created again, so the old position says nothing about its messages.
     scene.recreate();
     scene.write("a2 a3");
     scene.expire_inbox();
@@ -99,12 +103,15 @@ fn new_records_of_a_truncated_kafka_partition_are_read() {
 
     let stored = scene.shop.sql("SELECT position FROM postbox.queue_topic");
     let mut position: serde_json::Value = stored[0][0].parse().unwrap();
+    // For partition 0, `next` is the offset to read, and records before `furthest` count as repeats. `last` is the last
+    // record read, which the reader verifies to detect a truncation.
     position["next"]["0"] = 11.into();
     position["furthest"]["0"] = 11.into();
     position["last"]["0"]["offset"] = 10.into();
     scene.shop.sql(&format!("UPDATE postbox.queue_topic SET position = '{position}'"));
     assert!(scene.delete_group());
 
+    // The new records extend past the stored position, so that offset is valid again. Continuing there would skip ten.
     scene.write(&numbered(12..=36));
     scene.expire_inbox();
     scene.receives(&numbered(12..=36));
@@ -131,6 +138,7 @@ fn full_tier_kafka_loses_the_end_of_a_segment_while_the_receiver_is_stopped() {
     let segment = std::fs::read(&path).unwrap();
     deliver(numbered(21..=30));
 
+    // Restoring the earlier file loses the records 21 to 30, and the next records reuse their offsets.
     broker.crash().unwrap();
     std::fs::write(&path, segment).unwrap();
     broker.restart().unwrap();
@@ -147,11 +155,13 @@ fn reconcile_cannot_verify_what_the_inbox_has_forgotten() {
     scene.expire_inbox();
 
     let run = scene.shop.folder.run(&["reconcile", "--since", "1h", "--consumer", "billing"]);
+    // Code 4 means that no event is known to be missing, but that some cannot be checked.
     assert_eq!(run.code, Some(4), "{run:?}");
 }
 
 on_brokers!(check_compares_a_topic_with_the_inbox: kafka nats redis);
 
+/// `postbox check` must report a broker that keeps messages for longer than the inbox keeps their ids.
 fn check_compares_a_topic_with_the_inbox(sink: &'static str) {
     const RETENTION_MS: i64 = 90 * 86_400_000;
 
@@ -167,6 +177,7 @@ fn check_compares_a_topic_with_the_inbox(sink: &'static str) {
             let config = json!({ "name": name, "subjects": [scene.topic], "max_age": RETENTION_MS * 1_000_000 });
             scene.nats().api(&format!("STREAM.UPDATE.{name}"), &config);
         }
+        // Redis has no retention setting. An entry's id is its time, so this adds an entry that is 90 days old.
         _ => scene.redis(&format!("XADD KEY {}-0 type a1", jiff::Timestamp::now().as_millisecond() - RETENTION_MS)),
     }
 

@@ -23,10 +23,12 @@ const BROKERS: [&str; 13] =
     ["kafka", "nats", "redis", "rabbitmq", "amqp", "pubsub", "sqs", "kafka", "nats", "redis", "kafka", "nats", "redis"];
 const STEPS: usize = 30;
 const THREADS: usize = 7;
+/// `odd_message` writes bodies on both sides of this limit. With `skip`, a dead event does not block its aggregate.
 const POLICY: &str = "event_bytes_max = '100KB'\ndead = 'skip'";
 
 #[test]
 fn every_broker_conforms_under_faults() {
+    // The first seven entries of `BROKERS` name each broker once.
     run_all(0..7);
 }
 
@@ -56,6 +58,7 @@ fn run(seed: u64) {
     let mut rng = Rng::new(seed);
     let index = seed as usize % BROKERS.len();
     let sink = BROKERS[index];
+    // The small limit splits most writes into several batches, and the large one never does.
     let batch_max = [3, 4096][rng.below(2) as usize];
     let policy = format!("{POLICY}\nbatch_max = {batch_max}");
 
@@ -178,6 +181,7 @@ impl Run<'_> {
             }
             2 => {
                 self.scene.recreate();
+                // The new Kafka topic has three partitions again.
                 self.aggregates = 3;
                 self.allow_loss_of_all_but(0);
                 "recreate"
@@ -215,6 +219,9 @@ impl Run<'_> {
     }
 
     fn restore(&mut self) {
+        // `lose_commits` resets only the rows, and the receiver must read the messages again from the log. Other brokers
+        // have forgotten them, so it must report a gap. A receiver that starts later cannot notice reset rows there, so
+        // `restore` also recreates tables, as a dump does.
         if self.is_log() {
             self.scene.shop.lose_commits();
         } else {
@@ -242,7 +249,9 @@ impl Run<'_> {
         let lacks_id = kind == 4 && !has_position;
         let name = &self.record_message(aggregate, is_invalid || lacks_id);
 
+        // `foreign` sets the header `message_id`, and `anonymous` sets no id.
         vec![match kind {
+            // Invalid: a second id that differs, a sequence number that is no integer, a NUL in the type, and a large body.
             0 => foreign(name).header("id", "42"),
             1 => foreign(name).header("aggregate_seq", "1e3"),
             2 => foreign(name).header("event_type", "a\0b"),
@@ -250,9 +259,11 @@ impl Run<'_> {
             4 => anonymous(name),
             5 => Foreign { body: vec![b'x'; 90_000], ..foreign(name) },
             6 => foreign(name).header("trace", b"\0\xff\xfe"),
+            // A message keeps this header when it is forwarded from a RabbitMQ stream to an ordinary queue.
             7 => foreign(name).header("x-stream-offset", "7").header("note", "'; --\\ \"🐘"),
             8 => anonymous(name).header("event_id", uuid::Uuid::from_u128(self.rng.next().into()).to_string()),
             9 => anonymous(name).header("message_id", format!("{name}\0é{}", "9".repeat(500))),
+            // The body only begins like a CloudEvent or a Kafka Connect envelope, and must pass as opaque bytes.
             10 => Foreign { body: r#"{"specversion": 1, "schema": ["#.into(), ..foreign(name) },
             11 | 12 => return vec![foreign(name); 2],
             _ => foreign(name),
@@ -312,6 +323,7 @@ impl Run<'_> {
             if is_dead || self.applied.contains(name) {
                 self.require(is_dead == *must_be_dead, &format!("{name} has the wrong outcome"));
             } else {
+                // A gap does not list its messages, so any gap that was stored after the message was sent counts.
                 let is_covered_by_gap = last_gap > Some(*at);
                 self.require(*may_be_lost && is_covered_by_gap, &format!("{name} is lost"));
                 lost += 1;

@@ -13,6 +13,7 @@ use postbox_testkit::brokers::rabbitmq::RabbitMq;
 use postbox_testkit::brokers::{Foreign, redis::Redis};
 use postbox_testkit::services::MariaDb;
 
+/// The bound that the manual promises for one topic, with the default `event_bytes_max`.
 const MEMORY_MAX: usize = 256 << 20;
 const ROUND_MEGABYTES: usize = 400;
 
@@ -37,6 +38,8 @@ fn assert_memory_bounded(receiver: &Running) -> usize {
     peak
 }
 
+/// The largest messages have 16 MiB, the default of `event_bytes_max`. NATS and RabbitMQ get servers of their own that allow
+/// that size. Pub/Sub and SQS have lower, fixed limits.
 fn full_tier_a_backlog_of_mixed_sizes_needs_little_memory(sink: &'static str) {
     match sink {
         "nats" => {
@@ -81,7 +84,9 @@ fn drains_backlogs(scene: &Scene, largest: usize) {
 
         let begun = std::time::Instant::now();
         let peaks = [before + MESSAGES_BEFORE_KILL, before + sizes.len()].map(|goal| {
+            // Dropping the receiver at the end of this closure kills it.
             let receiver = shop.receiver();
+            // Each step has its own deadline, so that only a stall fails the test, however long the round takes.
             while let received = shop.received()
                 && received < goal
             {
@@ -91,6 +96,7 @@ fn drains_backlogs(scene: &Scene, largest: usize) {
         });
         eprintln!("{}: round {round} took {:.1?}, with peaks of {peaks:?} MB", scene.sink, begun.elapsed());
 
+        // Every byte is stored once, no event is dead, and the numbers of each aggregate ascend.
         let stored = shop.sql(
             "SELECT sum(bytes), bool_and(state = 'new' AND number > previous)
              FROM (
@@ -103,6 +109,8 @@ fn drains_backlogs(scene: &Scene, largest: usize) {
     }
 }
 
+/// `a2` exceeds `event_bytes_max`, so it is stored as dead. `a4` exceeds it by more than 96 MiB, so it stays in the
+/// broker, and a gap reports it. On Kafka, only compression gets them below the topic's limit.
 fn full_tier_a_huge_message_is_dead_but_intact(sink: &'static str) {
     let scene = Scene::new(sink, "dead = 'skip'");
     let messages = [foreign("a1"), sized("a2", 110_000_000), foreign("a3"), sized("a4", 130_000_000), foreign("a5")];
@@ -123,6 +131,7 @@ fn full_tier_a_huge_message_is_dead_but_intact(sink: &'static str) {
     assert!(scene.gaps().concat().contains("was left in the broker"));
     receiver.stop();
 
+    // This follows the gap's hint. `a2` is a duplicate when it is read again, so it stays dead.
     scene.configure(&scene.topic, "event_bytes_max = '200MB'");
     scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
     let _receiver = scene.shop.receiver();
@@ -136,6 +145,7 @@ fn full_tier_a_huge_message_is_dead_but_intact(sink: &'static str) {
 fn full_tier_a_kafka_batch_that_cannot_be_expanded_is_named() {
     let scene = Scene::new("kafka", "");
     scene.write("a1");
+    // A zstd batch that expands to over 224 MB stops the topic. This one is at offset 1 of partition 0.
     scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &[sized("a2", 300_000_000)]);
 
     let receiver = scene.shop.receiver();
@@ -155,6 +165,7 @@ fn a_full_queue_takes_what_the_broker_has_pushed(sink: &'static str) {
     let receiver = scene.shop.receiver();
     not_ready(&receiver, "full", &["is full"]);
     if sink == "rabbitmq" {
+        // The reader buffers 16 MiB, so the receiver must store most of the 60 MiB although the queue is full.
         until("the rest fits into memory", || scene.shop.received() >= 40);
     }
 
@@ -175,6 +186,7 @@ fn full_tier_mysql_keeps_an_event_above_its_packet_size() {
     let events = || sql("SELECT concat_ws(' ', event_type, state, length(payload)) FROM queue ORDER BY id");
     shop.folder.ok(&["migrate"]);
 
+    // `a2` and `b1` exceed the packet size. They are dead with an empty payload, and their content is in `queue_piece`.
     let large = Foreign { body: b"\xff\0'".repeat(2_000_000), ..foreign("a2") }.header("note", "€".repeat(300_000));
     scene.produce(&[sized("a1", 3_500_000), large, foreign("a3"), sized("b1", 5_000_000)]);
     let _receiver = shop.receiver();
@@ -183,11 +195,14 @@ fn full_tier_mysql_keeps_an_event_above_its_packet_size() {
 
     sql("SET GLOBAL max_allowed_packet = 8 * 1024 * 1024");
     shop.events("retry", &["--type", "a2"]);
+    // A retried event has the state `suspect`. Each `€` has three bytes, so the headers have 600,000 more bytes than
+    // characters.
     let whole = "SELECT payload = repeat(X'ff0027', 2000000) AND length(headers) - char_length(headers) = 600000
                  FROM queue
                  WHERE state = 'suspect'";
     assert_eq!(sql(whole).trim(), "1");
 
+    // The retry has removed the pieces of `a2`, and the erasure must remove those of `b1`.
     shop.folder.ok(&["events", "erase", "--aggregate", &format!("{}/b", scene.topic), "--discard", "--yes"]);
     assert_eq!(sql("SELECT count(*) FROM queue_piece").trim(), "0");
 }
@@ -208,7 +223,8 @@ fn an_idle_redis_stream_causes_no_traffic() {
     ready(&receiver);
 
     // The test's own Redis commands would count as traffic. It therefore watches the lease in the database, until the
-    // receiver has had time to inspect the stream twice.
+    // receiver has had time to inspect the stream twice, which it does every 5 seconds. An inspection that fetched the entry
+    // of 8 MiB would far exceed the bound.
     let bytes = counter("total_net_output_bytes:");
     let expiry =
         || scene.shop.sql("SELECT expires_us / 1000000 FROM postbox.queue_receiver")[0][0].parse::<u64>().unwrap();

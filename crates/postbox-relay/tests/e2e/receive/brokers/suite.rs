@@ -24,6 +24,7 @@ on_brokers!(a_missing_topic_is_named_everywhere);
 fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
     let scene = Scene::new(sink, "");
     let shop = &scene.shop;
+    // SQS allows ten attributes, so twelve headers also test that packed headers are restored.
     let headers = Value::Object((0..12).map(|n| (format!("x-{n}"), json!(format!(" é{n}")))).collect());
     shop.outbox_sql(&format!(
         "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload,
@@ -57,6 +58,7 @@ fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
     scene.relay();
     until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(3));
     assert_eq!(shop.status()["pending"], 3);
+    // `reconcile` fails if the consumer lacks one of the outbox's events.
     shop.folder.ok(&["reconcile", "--consumer", "billing"]);
 
     ready(&receiver);
@@ -101,6 +103,7 @@ fn a_full_queue_pauses_reading(sink: &'static str) {
 
     let receiver = shop.receiver();
     not_ready(&receiver, "full", &["is full", "events_max"]);
+    // The last batch of two can exceed the limit of three by one event.
     assert!((3..=4).contains(&shop.received()), "{}", shop.received());
 
     assert_eq!(shop.apply(9), numbered(1..=9));
@@ -134,6 +137,7 @@ fn kafka_nats_and_redis_can_begin_now_but_only_once() {
         ready(&receiver);
         receiver.stop();
 
+        // `a2` is also sent before a receiver starts, but the position from the first start now overrides `begin`.
         scene.send("a2");
         let _receiver = scene.shop.receiver();
         assert_eq!(scene.shop.apply(1), "a2", "{sink}");
@@ -149,6 +153,7 @@ fn redis_entries_that_were_trimmed_unread_leave_a_dead_event() {
     assert_eq!(shop.apply(1), "a1");
     receiver.stop();
 
+    // Only one of the two events survives. The receiver records the loss as a dead event of the type `postbox.gap`.
     scene.send("b1 c1");
     scene.redis::<()>(&format!("XTRIM {} MAXLEN 1", scene.topic));
 
@@ -156,6 +161,7 @@ fn redis_entries_that_were_trimmed_unread_leave_a_dead_event() {
     shop.apply(1);
     assert_eq!([shop.take(1).events, shop.states()], ["", "postbox.gap:dead"]);
 
+    // The exit code 3 reports the missing event, although the command has also queued it again.
     shop.folder.run(&["reconcile", "--consumer", "billing", "--resend", "--yes"]).failed_with(3, &["queued 1 events"]);
     scene.relay();
     shop.apply(1);
@@ -167,6 +173,7 @@ fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
     let scene = Scene::new("redis", "");
     let shop = &scene.shop;
 
+    // The first gap stays in the queue, so the second round expects two.
     for (command, gaps) in [("XTRIM {} MAXLEN 1", 1), ("DEL {}", 2)] {
         let receiver = shop.receiver();
         ready(&receiver);
@@ -181,6 +188,8 @@ fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
     }
 }
 
+/// A NATS consumer inherits its stream's limits. The receiver adapts to a low `max_ack_pending`. It refuses an
+/// `inactive_threshold`, after which the server would delete the consumer.
 #[test]
 fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
     use async_nats::jetstream::stream::{Config, ConsumerLimits};
@@ -243,6 +252,7 @@ fn full_tier_rabbitmq_offset_header_does_not_imply_a_stream() {
 fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
     let server = brokers::rabbitmq::RabbitMq::start().unwrap();
     let scene = Scene::at("rabbitmq", "", server.queue("order", "quorum", Default::default()));
+    // This Erlang call publishes a message whose correlation id is the byte 255, which is not UTF-8.
     let publish = "rabbit_basic:publish({resource, <<\"/\">>, exchange, <<>>}, <<\"order\">>, \
                    [{correlation_id, <<255>>}], <<>>).";
     server.control(&["eval", publish]).unwrap();
@@ -259,7 +269,8 @@ fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
     assert_eq!(scene.shop.apply(1), "a1");
 }
 
-/// A quorum queue redelivers messages in the order in which they were requeued.
+/// A quorum queue redelivers messages in the order in which they were requeued. If the lower `batch_max` also lowered the
+/// prefetch, the second receiver would take only the first few, and its crash would put them behind the rest.
 #[test]
 fn rabbitmq_keeps_order_through_crashes_with_a_lower_batch_max() {
     let scene = Scene::new("rabbitmq", "");
@@ -281,6 +292,7 @@ fn rabbitmq_keeps_order_through_crashes_with_a_lower_batch_max() {
 fn undecodable_redis_entries_are_applied_after_their_fields_are_named() {
     for server in [Server::Postgres, Server::MySql] {
         let scene = Scene::on(server, "redis", "");
+        // `number` later becomes the event id, so the third entry is a duplicate of the first.
         for number in [1, 2, 1] {
             scene.redis::<()>(&format!("XADD {} * id 7 number {number} kind a{number} order a", scene.topic));
         }

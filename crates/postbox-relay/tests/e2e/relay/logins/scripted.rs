@@ -54,6 +54,7 @@ fn read(stream: &mut impl Read, length: usize) -> io::Result<Vec<u8>> {
 }
 
 fn serve_postgres(mut stream: TcpStream) -> io::Result<Vec<u8>> {
+    // A message's length includes the four bytes of the length itself.
     let read_body = |stream: &mut TcpStream| {
         let length = u32::from_be_bytes(read(stream, 4)?.try_into().unwrap());
         read(stream, length as usize - 4)
@@ -63,9 +64,10 @@ fn serve_postgres(mut stream: TcpStream) -> io::Result<Vec<u8>> {
     read_body(&mut stream)?; // StartupMessage
     stream.write_all(&message(b'R', &3_u32.to_be_bytes()))?; // AuthenticationCleartextPassword
 
-    assert_eq!(read(&mut stream, 1)?, b"p");
+    assert_eq!(read(&mut stream, 1)?, b"p"); // PasswordMessage
     let password = read_body(&mut stream)?;
 
+    // This is an ErrorResponse with the SQLSTATE 28P01, invalid_password.
     stream.write_all(&message(b'E', format!("SFATAL\0C28P01\0M{DENIAL}\0\0").as_bytes()))?;
     Ok(password)
 }
@@ -85,6 +87,7 @@ fn serve_mysql(mut stream: TcpStream) -> io::Result<Vec<u8>> {
     ];
     write_packet(&mut stream, 0, &greeting.concat())?;
 
+    // Both sides number their packets in one sequence. A request for TLS is an extra packet, so ours is then 3 instead of 2.
     let response = read_packet(&mut stream)?;
     if u32::from_le_bytes(response[..4].try_into().unwrap()) & CLIENT_SSL == 0 {
         return ask_for_clear_password(&mut stream, 2);
@@ -96,9 +99,11 @@ fn serve_mysql(mut stream: TcpStream) -> io::Result<Vec<u8>> {
 }
 
 fn ask_for_clear_password(stream: &mut (impl Read + Write), sequence: u8) -> io::Result<Vec<u8>> {
+    // 0xfe asks the client to switch to the named authentication plugin.
     write_packet(stream, sequence, b"\xfemysql_clear_password\0")?;
     let password = read_packet(stream)?;
 
+    // 0xff starts an error packet. The error 1045 with the SQLSTATE 28000 means "access denied".
     let denial = [&[0xff][..], &1045_u16.to_le_bytes(), b"#28000", DENIAL.as_bytes()];
     let _ = write_packet(stream, sequence + 2, &denial.concat()); // the answer counts even if the client has left
     Ok(password)

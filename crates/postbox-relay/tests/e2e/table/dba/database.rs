@@ -25,6 +25,8 @@ const PARTITIONS: &str = "PARTITION BY HASH (id);
     CREATE TABLE outbox_even PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 0);
     CREATE TABLE outbox_odd PARTITION OF outbox FOR VALUES WITH (MODULUS 2, REMAINDER 1)";
 
+/// Operations move the table into the schema `away`, and change the payload's type, for example to `bytes`. `payload_text`
+/// reads a payload of any type as text, and recognizes `bytea` by the backslash of its hex format.
 const POSTGRES_HELPERS: &str = "CREATE SCHEMA away; CREATE DOMAIN bytes AS bytea;
     CREATE FUNCTION payload_text(anyelement) RETURNS text LANGUAGE sql AS $$
       SELECT CASE WHEN left($1::text, 1) = '\\' THEN convert_from($1::text::bytea, 'UTF8') ELSE $1::text END $$";
@@ -60,6 +62,7 @@ impl<'a> Database<'a> {
             Source::EventStore => "type = 'event_store'\nevent_store.name = 'outbox'",
             Source::Wal => "type = 'wal'\nwal = { table = 'outbox', allow_unbounded_wal = true }",
         };
+        // On MySQL, a schema is a database of the shared server, so each trial keeps postbox's tables in its own.
         let config = format!(
             "http.listen = 'off'\n[source]\nschema = '{}'\n{keys}\n[stream.main]\nsink = 'stdout'\nretry.pause_max = '200ms'",
             if server.is_some() { "postbox" } else { &name }
@@ -72,6 +75,7 @@ impl<'a> Database<'a> {
         database
     }
 
+    /// Creates no table for postbox's own outbox, which `postbox migrate` does.
     fn create_table(&self, is_partitioned: bool) {
         let partitions = if is_partitioned { PARTITIONS } else { "" };
         let sql = match self.source {
@@ -109,13 +113,14 @@ impl<'a> Database<'a> {
         }
     }
 
-    /// Fills in the names in an operation.
+    /// Fills in the names in an operation: `{t}` is the table, `{s}` the sequence of its ids, and `{n}` is `number`.
     pub(super) fn expand(&self, operation: &str, number: u64) -> String {
         let schema = if self.source == Source::Outbox { "postbox" } else { "public" };
         let table = if self.server.is_some() { format!("{schema}.outbox") } else { "outbox".into() };
         let mut sql = operation.replace("{t}", &table).replace("{schema}", schema).replace("{n}", &number.to_string());
 
         if sql.contains("{s}") {
+            // The column's default names the sequence in quotes. An identity column has no default, and needs the function.
             let sequence = format!(
                 "SELECT coalesce(substring(column_default FROM '''(.*)'''), pg_get_serial_sequence('{table}', 'id'))
                  FROM information_schema.columns

@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// The source of each seed, in rotation.
+/// The source of each seed, in rotation. A source that is repeated gets a larger share of the seeds.
 const SOURCES: [Source; 10] = [
     Source::Wal,
     Source::Table,
@@ -65,7 +65,8 @@ sources! {
 }
 
 fn run(source: Source) {
-    // A slot, and an event store's reader, wait for the transactions of the whole server.
+    // A replication slot and an event store's reader wait for the transactions of the whole server, so this test cannot
+    // share one with other tests.
     let server = Postgres::start(PgVersion::installed()).unwrap();
     let mut failed = Vec::new();
 
@@ -126,6 +127,7 @@ impl Trial<'_> {
 
         for number in 1..=OPERATIONS_PER_TRIAL {
             let operation = operations[self.rng.below(operations.len() as u64) as usize];
+            // `expand` replaces `{t}` with the outbox table, and `{n}` with `number`, which makes new names unique.
             // ` | ` separates an operation's steps. If the server refuses the first, the operation is skipped.
             for (n, step) in self.database.expand(operation, number).split(" | ").enumerate() {
                 match self.rng.below(6) {
@@ -202,6 +204,7 @@ impl Trial<'_> {
         if let Some((table, rest)) = step.strip_prefix("{write ").and_then(|rest| rest.split_once('}')) {
             numbers = self.written..self.written + 1 + self.rng.below(4);
             self.written = numbers.end;
+            // The type `eN` identifies an event. Its payload and aggregate follow from N, so `applied` can verify them.
             let rows = Vec::from_iter(numbers.clone().map(|n| format!("('order', '{}', 'e{n}', '[{n}]')", n % 3)));
             sql = format!(
                 "INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload) VALUES {}{rest}",
@@ -223,7 +226,8 @@ impl Trial<'_> {
         result
     }
 
-    /// The events that a consumer with an inbox has applied.
+    /// The events that a consumer with an inbox would have applied. Only the first message with each id counts, so an event
+    /// that wrongly reuses an id is missing.
     fn applied(&self) -> Result<BTreeSet<u64>, String> {
         let mut by_id = BTreeMap::new();
         for line in self.outputs.iter().flat_map(|output| output.stdout.all()) {
@@ -247,12 +251,15 @@ impl Trial<'_> {
 
     /// Runs the relay and follows hints, until every event has arrived or is dead. Returns the number of hints.
     fn deliver_all(&mut self) -> Result<usize, String> {
+        // `existing` also covers the tables that have come from the outbox. `in_table` covers only the current outbox
+        // and its children.
         let existing = self.database.existing();
         let deadline = Instant::now() + DEADLINE / 3;
         let mut hints = 0;
 
         loop {
             self.start();
+            // Following a hint can shrink the journal, so this is computed in each round.
             let expected = &self.journal & &existing;
             let check_at = Instant::now() + DELAY_BEFORE_CHECK;
             while !self.applied()?.is_superset(&expected) && Instant::now() < check_at {
@@ -305,6 +312,7 @@ impl Trial<'_> {
             args.push("--yes");
         }
 
+        // The manual tells the operator to stop the relays before the rebase of a table.
         if args[0] == "rebase" {
             self.stop();
         }

@@ -3,6 +3,9 @@
 //! An operation has steps, separated by ` | `. The application writes after each, and the relay may start or stop. The
 //! server may refuse the first step, which skips the operation. In the SQL, `{t}` is the table, `{s}` its sequence, `{n}` a
 //! new number, and `{write X}` an insert of new events into the table X.
+//!
+//! The parent module applies random operations, and checks that no event that still exists is silently lost. Its setup
+//! creates the empty schema `away`, and `{schema}` is the table's own schema.
 
 /// For every table on PostgreSQL, including postbox's own outbox.
 pub(super) const POSTGRES: &[&str] = &[
@@ -41,6 +44,10 @@ pub(super) const POSTGRES: &[&str] = &[
 ];
 
 /// For the user's own table on PostgreSQL.
+///
+/// The setup defines `payload_text`, which reads a payload of any type as text, and `bytes`, a domain over `bytea`.
+/// `outbox_even` is one of two hash partitions, and exists only if the table is partitioned. `{columns}` lists the table's
+/// original columns, without those that other operations have added.
 pub(super) const POSTGRES_TABLE: &[&str] = &[
     "ALTER TABLE {t} ALTER payload TYPE text USING payload_text(payload)",
     "ALTER TABLE {t} ALTER payload TYPE json USING payload_text(payload)::json",
@@ -57,6 +64,7 @@ pub(super) const POSTGRES_TABLE: &[&str] = &[
     "ALTER TABLE {t} ADD UNIQUE (id, event_type)",
     "CLUSTER {t} USING outbox_pkey",
     "DELETE FROM {t} WHERE id % 3 = 0",
+    // These three replace the table: by an empty one that shares the sequence, by one whose ids restart, and by a copy.
     "ALTER TABLE {t} RENAME TO outbox_{n}; CREATE TABLE {t} (LIKE outbox_{n} INCLUDING ALL)",
     "ALTER TABLE {t} RENAME TO outbox_{n}; CREATE TABLE {t} (LIKE outbox_{n} INCLUDING ALL); \
      CREATE SEQUENCE s{n} OWNED BY {t}.id; ALTER TABLE {t} ALTER id SET DEFAULT nextval('s{n}')",
@@ -75,6 +83,7 @@ pub(super) const POSTGRES_TABLE: &[&str] = &[
     "CREATE SEQUENCE s{n} OWNED BY {t}.id; ALTER TABLE {t} ALTER id SET DEFAULT nextval('s{n}')",
 ];
 
+/// For the WAL source, which reads the table through the publication `postbox_outbox`.
 pub(super) const PUBLICATION: &[&str] = &[
     "ALTER PUBLICATION postbox_outbox SET (publish = 'truncate')",
     "ALTER PUBLICATION postbox_outbox SET (publish = '') | ALTER PUBLICATION postbox_outbox SET (publish = 'insert')",
@@ -109,6 +118,7 @@ pub(super) const MYSQL: &[&str] = &[
     "TRUNCATE {t}",
     "RENAME TABLE {t} TO outbox_away | {write outbox_away} | RENAME TABLE outbox_away TO {t}",
     "CREATE TABLE copy LIKE {t}; INSERT INTO copy SELECT * FROM {t}; RENAME TABLE {t} TO old, copy TO {t}; DROP TABLE old",
+    // These two hold their locks for a moment. The comment "the schedule" tells `cargo x tidy` that a sleep is intended.
     "LOCK TABLES {t} WRITE; DO sleep(0.1); UNLOCK TABLES", // the schedule
     "BEGIN; SELECT id FROM {t} FOR UPDATE; DO sleep(0.1); COMMIT", // the schedule
 ];

@@ -43,6 +43,7 @@ impl Database {
 
         let mut response = String::new();
         stream.read_to_string(&mut response).unwrap();
+        // The status code follows the nine bytes of "HTTP/1.x ".
         assert_eq!(&response[9..12], "200", "{action}: {response}");
         response.split_once("\r\n\r\n").unwrap().1.parse().unwrap()
     }
@@ -90,7 +91,7 @@ impl Database {
                 item["checkpoint"]["S"] = Vec::from_iter(pieces).join("\"").into();
             }
 
-            // The fixture's times may be in this machine's future.
+            // The fixture's times may be in this machine's future, so each retry is made due at once.
             if item["state"]["S"] == "retry" {
                 item["due_at"]["N"] = "0".into();
             }
@@ -114,6 +115,7 @@ fn the_state_table_and_its_checkpoint() {
         let folder = folder.env("AWS_ACCESS_KEY_ID", &database.access_key);
         let source =
             &format!("type = 'dynamodb'\n[source.dynamodb]\ntable = 'outbox'\n{}", aws::options(database.port));
+        // `delivers` calls this to add events after the upgrade. It expects the aggregate `r`, and the name as the payload.
         let write = &|name: &str| {
             let item = json!({
                 "pk": { "S": "order#r" },
@@ -126,6 +128,7 @@ fn the_state_table_and_its_checkpoint() {
             database.put("outbox", &item);
         };
 
+        // `parts` has the arguments of `postbox migrate`, which needs none here.
         Fixture { version: VERSION, name: "dynamodb", folder: &folder, source, parts: &[], write }.delivers(migrate);
     }
 }

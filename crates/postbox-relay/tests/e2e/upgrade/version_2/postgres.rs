@@ -3,6 +3,9 @@
 //! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
 //! order. Its argument says whether `postbox migrate` runs first. `ACCEPTED` is an event id that the stored inbox already
 //! has.
+//!
+//! The field `parts` has the arguments of `postbox migrate`, and `write` commits a new event. Release 0.2.0 wrote the dumps,
+//! in `tests/fixtures/v2/generate.sh`.
 
 use super::{FIXTURES, Fixture, VERSION, insert, refresh_held_times};
 use crate::support::harness::Folder;
@@ -16,7 +19,8 @@ fn restore(name: &str) -> (Folder, String) {
     (folder, database)
 }
 
-/// Makes the restored outbox and its archive look as if they had just been written in this database.
+/// Makes the restored outbox and its archive look as if they had just been written in this database, as in a real upgrade.
+/// Otherwise the relay would demand `postbox rebase`, and today's date would decide which rows are due or have expired.
 fn adopt(folder: &Folder, database: &str) {
     execute(database, &adopt_outbox("postbox"));
     execute(
@@ -26,7 +30,7 @@ fn adopt(folder: &Folder, database: &str) {
          UPDATE postbox.request SET created_at = now()",
     );
 
-    // Archive files are named after their database.
+    // Archive files are named after their database, which was `shop` when the fixture was generated.
     let rename = format!("for file in shop.*; do mv $file {database}${{file#shop}}; done");
     let copied = folder.shell(&format!("cp -r '{FIXTURES}/postgres-archive' archive && cd archive/* && {rename}"));
     assert_eq!(copied.code, Some(0), "{}", copied.stderr);
@@ -40,9 +44,13 @@ fn the_outbox_and_its_other_parts() {
 
         let write = &|name: &str| drop(execute(&database, &insert("postbox.outbox", name)));
         let source = "archive = 'archive'";
+        // The first element of `ALL_PARTS` is the word `migrate` itself.
         Fixture { version: VERSION, name: "postgres", folder: &folder, source, parts: &ALL_PARTS[1..], write }
             .delivers(migrate);
 
+        // Each query must find what `generate.sh` stored. The first three repeat ids that the inbox has, and `mail` has one
+        // dead event to retry. The request with the key `k1` and the hash `h1` has the response 42. The order `p` has an
+        // audit record, and has used the sequence number 1.
         for (query, expected) in [
             ("SELECT postbox.accept('billing', 'ID')", "f"),
             ("SELECT postbox.accept_any('billing', 'evt_1')", "f"),
@@ -54,6 +62,7 @@ fn the_outbox_and_its_other_parts() {
         ] {
             assert_eq!(execute(&database, &query.replace("ID", ACCEPTED)), [[Some(expected.to_owned())]], "{query}");
         }
+        // The old release also created the optional index for searches by aggregate.
         assert!(folder.ok(&["events", "index", "--json"]).stdout.contains("aggregate"));
     }
 }
@@ -61,6 +70,7 @@ fn the_outbox_and_its_other_parts() {
 fn assert_delivers(name: &str, source: &str) {
     for migrate in [false, true] {
         let (folder, database) = restore(name);
+        // Whatever today's date is, stored retries must be due, and discarded events must be within their retention.
         execute(&database, &refresh_held_times("postbox"));
 
         let write = &|name: &str| drop(execute(&database, &insert("outbox", name)));

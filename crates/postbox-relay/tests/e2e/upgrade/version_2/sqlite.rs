@@ -17,6 +17,7 @@ fn the_outbox_and_its_other_parts() {
         assert_eq!(folder.shell(&copy).code, Some(0));
 
         let mut file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
+        // The file's times are fixed. Make its held events due, and keep its inbox and request rows from expiring.
         file.execute_batch(
             "UPDATE postbox_held SET due_at = 0 WHERE state IN ('retry', 'replay');
              UPDATE postbox_inbox SET accepted_at = unixepoch() * 1000;
@@ -26,8 +27,12 @@ fn the_outbox_and_its_other_parts() {
 
         let write = &|name: &str| file.execute_batch(&insert("postbox_outbox", name)).unwrap();
         let source = "archive = 'archive'";
+        // `parts` are the arguments of `postbox migrate`. `ALL_PARTS` starts with the word `migrate` itself.
         Fixture { version: VERSION, name: "sqlite", folder: &folder, source, parts: &ALL_PARTS[1..], write }
             .delivers(migrate);
+
+        // `tests/fixtures/v2/generate.sh` created an index by aggregate, the request `k1` with the hash `h1` and the
+        // response `42`, and one audit row. They must all survive, and the inbox must still refuse its id as a duplicate.
         assert!(folder.ok(&["events", "index", "--json"]).stdout.contains("aggregate"));
 
         let tx = file.transaction().unwrap();

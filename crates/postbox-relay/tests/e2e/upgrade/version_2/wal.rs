@@ -13,6 +13,7 @@ use super::{Fixture, VERSION, Version, insert, refresh_held_times};
 use crate::support::harness::Folder;
 use postbox_testkit::services::{PgVersion, Postgres};
 
+/// `allow_unbounded_wal` accepts a server that has no `max_slot_wal_keep_size`.
 pub(in crate::upgrade) const SOURCE: &str = "type = 'wal'\nwal = { table = 'outbox', allow_unbounded_wal = true }";
 const IS_BEFORE_CHECKPOINT: &str =
     "SELECT pg_current_wal_insert_lsn() < split_part(checkpoint, ' ', 1)::pg_lsn FROM postbox.table_lease";
@@ -23,6 +24,7 @@ pub(in crate::upgrade) fn restore(version: Version) -> Postgres {
     let is_before_checkpoint = || sql(IS_BEFORE_CHECKPOINT)[0][0].as_deref() == Some("t");
 
     sql(&version.unzip("wal.sql.gz"));
+    // Whatever today's date is, the dump's retries must be due, and its discarded events within their retention.
     sql(&refresh_held_times("postbox"));
     sql("UPDATE postbox.wal_slot
          SET cluster = (pg_control_system()).system_identifier,
@@ -33,6 +35,7 @@ pub(in crate::upgrade) fn restore(version: Version) -> Postgres {
     sql(&insert("outbox", "before the checkpoint"));
     assert!(is_before_checkpoint(), "the fixture's checkpoint must be beyond the WAL of a new server");
     while is_before_checkpoint() {
+        // `pg_switch_wal` does nothing in an empty segment, so an unrelated message is written first.
         sql("SELECT pg_logical_emit_message(true, 'other', ''), pg_switch_wal()");
     }
     server
@@ -45,6 +48,7 @@ fn a_slot_with_held_copies_and_a_spool() {
         let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
 
         let write = &|name: &str| drop(server.execute("postgres", &insert("outbox", name)).unwrap());
+        // `parts` are the arguments of `postbox migrate`, which needs none here.
         Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers(migrate);
     }
 }

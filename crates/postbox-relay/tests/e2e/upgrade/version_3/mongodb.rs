@@ -49,6 +49,7 @@ async fn restore(url: &str) -> Database {
     state.insert_many(items).await.unwrap();
 
     for mut record in dump["postbox_inbox"].documents.iter().cloned() {
+        // The inbox's TTL index would otherwise delete the record once the fixture is old enough.
         record.insert("received_at", DateTime::now());
         database.collection("postbox_inbox").insert_one(record).await.unwrap();
     }
@@ -92,10 +93,12 @@ fn adopt(mut item: Document, witness: Timestamp, token: &str) -> Document {
         item.insert("checkpoint", checkpoint.to_string());
     }
 
+    // Retention goes by `changed_at`, and must not remove the fixture's events.
     if item.contains_key("changed_at") {
         item.insert("changed_at", jiff::Timestamp::now().as_microsecond());
     }
     if item.get_str("state").is_ok_and(|state| state == "retry") {
+        // The retry is due at once, whatever this machine's date is.
         item.insert("due_at", 0_i64);
     }
     item
@@ -106,6 +109,7 @@ async fn assert_inbox_remembers(database: &Database) {
     let mut session = database.client().start_session().await.unwrap();
     session.start_transaction().await.unwrap();
 
+    // The fixture's inbox already has `evt_1`, so it must count as a duplicate.
     assert!(!inbox.accept(&mut session, postbox::to_event_id("evt_1").unwrap()).await.unwrap());
     session.abort_transaction().await.unwrap();
 }
@@ -119,10 +123,12 @@ fn the_state_collection_and_the_inbox() {
         let database = runtime.block_on(restore(&url));
         let folder = Folder::new().env("DATABASE_URL", &url);
 
+        // `delivers` uses this to add events to the fixture's aggregate `r`.
         let write = &|name: &str| {
             let event = doc! { "aggregate_type": "order", "aggregate_id": "r", "payload": format!("\"{name}\"") };
             runtime.block_on(database.collection("outbox").insert_one(event).into_future()).unwrap();
         };
+        // `parts` are the arguments of `postbox migrate`. `source` is empty, because `[source]` needs no further keys.
         let parts = &["outbox", "inbox"];
         Fixture { version: VERSION, name: "mongodb", folder: &folder, source: "", parts, write }.delivers(migrate);
         runtime.block_on(assert_inbox_remembers(&database));

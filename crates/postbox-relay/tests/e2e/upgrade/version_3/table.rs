@@ -1,4 +1,4 @@
-//! Existing tables and an event store, with their baselines.
+//! Tests the upgrade of existing tables and an event store, from database dumps that release 0.3.0 wrote.
 //!
 //! A real upgrade stays in its database, but a restore gives the table and its sequence new object ids. The tests replace
 //! those in the baseline, and leave its keys and row digests as 0.3.0 wrote them.
@@ -18,7 +18,7 @@ const SWAP_TABLE: &str = "
     ALTER TABLE outbox RENAME TO former;
     CREATE TABLE outbox (LIKE former INCLUDING ALL)";
 
-/// Gives a new row the key of `published`. The counter stays, so only the stored digest shows the change.
+/// Gives a new row the key of `published`. The table's id sequence is not reset, so only the stored digest shows the change.
 const REUSE_KEY: &str = "
     DELETE FROM outbox
     WHERE id = 1;
@@ -38,10 +38,12 @@ fn with_postgres(name: &str, source: &str, test: Test<'_>) {
     let (folder, database) = fresh();
     let sql = |sql: &str| drop(execute(&database, sql));
     sql(&VERSION.unzip(&format!("{name}.sql.gz")));
+    // The dump has fixed timestamps. This makes its retries due and keeps its discarded event within retention, on any date.
     sql(&refresh_held_times("postbox"));
     sql(&adopt_baseline("postbox", "outbox"));
 
     let write = &|name: &str| sql(&insert("outbox", name));
+    // `parts` are the arguments of `postbox migrate`, which needs none here.
     test(&Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }, &sql);
 }
 
@@ -76,6 +78,7 @@ fn delivers(with_source: fn(Test<'_>)) {
 fn detects(with_source: fn(Test<'_>), change: &str, problem: &str) {
     with_source(&|fixture, sql| {
         sql(change);
+        // Both before and after `postbox migrate`, `check` and a relay must report the problem, and nothing may be sent.
         fixture.stops_with(problem, false);
         fixture.stops_with(problem, true);
     });
@@ -99,6 +102,7 @@ fn postgres_delivers_each_event() {
 #[test]
 fn postgres_keeps_its_baseline() {
     detects(with_postgres_table, SWAP_TABLE, "unsent rows are left in public.former");
+    // An event's id derives from its row's key, so a reused key repeats an id.
     detects(with_postgres_table, REUSE_KEY, "consumers would drop them as duplicates");
     accepts(with_postgres_table, RESEND_ROW);
 }
@@ -119,5 +123,6 @@ fn an_event_store_delivers_each_event() {
 #[test]
 fn an_event_store_keeps_its_baseline() {
     detects(with_event_store, SWAP_TABLE, "unsent rows are left in public.former");
+    // An event store is read by position, and its checkpoint has already passed the reused one.
     detects(with_event_store, REUSE_KEY, "they would never be sent");
 }

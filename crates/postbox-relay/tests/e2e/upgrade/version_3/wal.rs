@@ -12,7 +12,8 @@ use crate::support::harness::Folder;
 use crate::upgrade::fixture::{Fixture, insert};
 use crate::upgrade::version_2::wal::{SOURCE, restore};
 
-/// The path of each value that a restore changes, and the query for its new value.
+/// The JSON path of each value that a restore changes, and the query for its new value. The first three describe the
+/// publication, and `keys` describes the sequence of the table's primary key.
 const CATALOG_VALUES: [(&str, &str); 7] = [
     ("version", "SELECT xmin::text FROM pg_publication"),
     ("settings", "SELECT md5(p::text) FROM pg_publication p"),
@@ -23,7 +24,8 @@ const CATALOG_VALUES: [(&str, &str); 7] = [
     ("keys, settings", "SELECT md5(s::text) FROM pg_sequence s WHERE seqrelid = 'outbox_id_seq'::regclass"),
 ];
 
-/// Runs a test before and after `postbox migrate`. The statements run before the current binary first does.
+/// Runs a test twice, each time on a new restore: without and with `postbox migrate`. The statements run before the current
+/// binary first does, so only the old release's baseline can reveal their effects.
 fn after_statements(statements: &[&str], test: impl Fn(&Fixture<'_>, bool)) {
     for migrate in [false, true] {
         let server = restore(VERSION);
@@ -41,6 +43,7 @@ fn after_statements(statements: &[&str], test: impl Fn(&Fixture<'_>, bool)) {
 
         let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
         let write = &|name: &str| sql(&insert("outbox", name));
+        // `parts` has the arguments of `postbox migrate`, and this source needs none.
         test(&Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }, migrate);
     }
 }
@@ -55,9 +58,12 @@ fn delivers_each_event() {
 fn the_baseline_detects_a_reused_key() {
     let statements = ["SELECT setval('outbox_id_seq', 1)", &insert("outbox", "reused")];
 
+    // Event ids are derived from the key, so a reused key looks like a duplicate. `stops_with` asserts that `postbox check`
+    // and the relay both report this, and that nothing is sent.
     after_statements(&statements, |fixture, migrate| fixture.stops_with("consumers would drop them", migrate));
 }
 
+/// The slot misses the row that is inserted while nothing is published. Altering the publication changes its `xmin`.
 #[test]
 fn the_baseline_detects_a_publication_that_was_changed_and_restored() {
     let statements = [
@@ -68,6 +74,7 @@ fn the_baseline_detects_a_publication_that_was_changed_and_restored() {
 
     after_statements(&statements, |fixture, migrate| {
         fixture.upgrade(migrate);
+        // The old release left the stream paused.
         fixture.folder.ok(&["resume"]);
 
         let relay = fixture.folder.relay(&[]);

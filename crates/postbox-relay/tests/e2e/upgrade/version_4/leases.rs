@@ -41,6 +41,9 @@ enum Protocol {
 /// | Either | Closed | `was-done`, `was-failed`, `was-unhandled`, `was-abandoned` |
 /// | `take` | Open | `take-open`, `take-overdue` |
 /// | | Has an outcome | `take-done`, `take-failed`, `take-deferred`; `take-batch`, which failed |
+///
+/// An overdue lease has expired, and is in its grace period. An event is abandoned if its worker has crashed. It then gets a
+/// trial, a lease of its own, and only a crash during the trial uses an attempt.
 struct Queue {
     fixture: &'static str,
     folder: Folder,
@@ -52,6 +55,7 @@ impl Queue {
     fn open(fixture: &'static str, protocol: Protocol, migrate: bool) -> Queue {
         let folder = Folder::with_config(&VERSION.read("leases.toml"));
         let (folder, database) = restore_and_deliver(fixture, folder, migrate);
+        // The fixture's workers must count as alive until the test lets their leases expire.
         database.sql(&format!("UPDATE postbox.queue_worker SET seen_at = {}", database.now()));
 
         Queue { fixture, folder, database, protocol }
@@ -63,6 +67,8 @@ impl Queue {
         }
 
         // A call that takes nothing is always a heartbeat, which notices the times that the test has changed.
+        // After the worker's id come its name, its concurrency, the leases that it holds, the most to take, and the
+        // batch size.
         let dispatch = |max| format!("CALL postbox.dispatch('billing', '{NEW_WORKER}', 'new', 9, '{{}}', {max}, 100)");
         self.database.sql(&dispatch(0));
         let rows = self.database.sql(&dispatch(9));
@@ -87,6 +93,7 @@ impl Queue {
 
     /// Lets the new worker close leases without taking any, and makes the resulting backoffs last.
     fn close_leases(&self) {
+        // A paused consumer gets no new leases, but the call still closes those that have ended.
         self.folder.ok(&["pause", "billing"]);
         assert!(self.lease_due().is_empty());
 
@@ -136,6 +143,7 @@ impl Queue {
         self.close_leases();
 
         self.applies(&[
+            // A failed batch uses no attempt, because the event at fault is unknown.
             (ALL, &["take-batch", "was-abandoned"]),
             (FROM_SECOND, &["done", "take-done"]),
             (ONLY_THIRD, &["was-done"]),
@@ -143,9 +151,11 @@ impl Queue {
     }
 
     fn lets_running_handlers_finish(&self) {
+        // This file has the ids of the leases that were in use when the fixture was recorded.
         let held: BTreeMap<String, String> = toml::from_str(&VERSION.read(&format!("{}.held", self.fixture))).unwrap();
         self.finish(&held["open"]);
         self.finish(&held["batch"]);
+        // This handler called `begin_lease` before the upgrade.
         self.call(&["finish_lease"], &held["started"]);
         self.database.complete(&held["take-open"]);
 
@@ -154,6 +164,7 @@ impl Queue {
 
     /// An overdue lease is given up when it next expires. The others become overdue first.
     fn gives_up_expired_leases(&self) {
+        // On MySQL, the year 9999 marks a lease that has started or has an outcome. The test preserves that mark.
         let expire = || {
             self.database.sql(
                 "UPDATE postbox.queue_worker
@@ -169,6 +180,7 @@ impl Queue {
         expire();
         self.applies(&[(ALL, &["overdue"])]);
 
+        // The remaining leases end with a backoff or a dead event, so nothing is due before `retries`.
         expire();
         self.applies(&[]);
     }

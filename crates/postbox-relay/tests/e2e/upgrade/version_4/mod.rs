@@ -18,7 +18,8 @@ use crate::support::lease;
 
 const VERSION: Version = Version(4);
 
-/// Points a folder's commands to a restored database.
+/// Points a folder's commands to a restored database. The long retention keeps the fixture's old events from expiring.
+/// The lease outlasts every deadline, so a test cannot pass by waiting for it to expire.
 fn connect(folder: Folder, database: &Database) -> Folder {
     folder
         .env("DATABASE_URL", &database.url)
@@ -28,6 +29,9 @@ fn connect(folder: Folder, database: &Database) -> Folder {
 }
 
 /// A real upgrade keeps its tables, so this gives a source's stored state the identity of its restored table.
+///
+/// On MySQL, that identity is the table's creation time. On PostgreSQL, the outbox's cursor names its cluster and
+/// database, and another table's baseline has its object ids.
 fn adopt(database: &Database, schema: &str, table: &str) {
     let statement = if database.is_mysql {
         format!(

@@ -20,7 +20,8 @@ use postbox_testkit::services::Kafka;
 const MESSAGES: usize = 9;
 const EVENTS: usize = 8;
 
-/// `connection` has the broker's connection keys.
+/// `fixture` names a state that 0.4.0 left behind, as `DATABASE-BROKER`. `connection` has the broker's connection keys.
+/// Without `migrate`, the current receiver runs on the schema of 0.4.0.
 fn continues(fixture: &str, database: &Database, connection: &str, migrate: bool) {
     let (_, broker) = fixture.split_once('-').unwrap();
     let config = VERSION
@@ -36,6 +37,7 @@ fn continues(fixture: &str, database: &Database, connection: &str, migrate: bool
     // `receives` runs `postbox receive`, which moves the messages into the queue, and asserts these totals. `applies`
     // asserts that a worker then gets exactly the given events.
     database.receives(&folder, MESSAGES, EVENTS);
+    // The rows must equal those that 0.4.0 stores for these events. `p1` is already applied, so its repeat is dropped.
     assert_queued_as_released(database, fixture);
     database.applies("billing", &["a1", "a2", "p2", "r1", "r2", "u1", "u2"]);
 
@@ -58,6 +60,7 @@ fn continues_on_kafka(fixture: &str) {
         let new_id = topic.id();
         database.sql(&format!("UPDATE postbox.queue_topic SET position = replace(position, '{old_id}', '{new_id}')"));
 
+        // This resets the Kafka group to the fixture's offsets. It does not touch the position in the database.
         topic.seek(Position::Stored);
         continues(fixture, &database, &format!("brokers = '{}'", Kafka::shared().bootstrap()), migrate);
     }

@@ -3,6 +3,9 @@
 //!
 //! Release 0.4.0 stored this state. `restore_and_deliver` loads it, and relays the outbox's events with today's binary.
 //! `applies` asserts that a consumer's worker gets exactly the given events.
+//!
+//! The old relay delivered `a1`, then `a2` and `b1` together, and then `a3`. An event's name is also its type. A consumer
+//! that was removed keeps what its queue already had. `migrate` says whether `postbox migrate` runs before the relay.
 
 use super::{VERSION, restore_and_deliver};
 use crate::support::harness::Folder;
@@ -14,11 +17,13 @@ fn billing_applies_each_event_once(folder: &Folder, database: &Database) {
 
     folder.ok(&["events", "replay", "--aggregate", "order/a", "--yes"]);
     folder.ok(&["relay", "--once"]);
+    // The replay has sent `a1` to `a4` again.
     assert_eq!(status(folder, "billing")["duplicates"], 4);
     database.applies("billing", &[]);
 }
 
-/// There is no file. `billing` and `mail` are subscribed. `audit` subscribed before `a2`, and unsubscribed before `a3`.
+/// There is no configuration file. `billing` and `mail` are subscribed. `audit` subscribed before `a2`, and unsubscribed
+/// before `a3`.
 fn keeps_subscriptions(fixture: &str) {
     for migrate in [false, true] {
         let (folder, database) = restore_and_deliver(fixture, Folder::new(), migrate);
@@ -36,6 +41,7 @@ fn keeps_configured_consumers(fixture: &str) {
     for migrate in [false, true] {
         let folder = Folder::with_config(&VERSION.read("configured.toml"));
         let (folder, database) = restore_and_deliver(fixture, folder, migrate);
+        // The `event_types` of `search` are `a2`, `a3` and `a4`, so it has ignored `b1` and `b2`.
         assert_eq!(status(&folder, "search")["ignored"], 2);
         billing_applies_each_event_once(&folder, &database);
 

@@ -25,6 +25,8 @@ fn restore(fixture: &str) -> Folder {
     let has_tables = fixture.ends_with("tables");
     let database = Database::restore(VERSION, fixture);
 
+    // `home` is the tenant's schema. A real upgrade keeps its tables, so `adopt` gives the stored state the identity of the
+    // restored table.
     for home in database.sql("SELECT home FROM tenants").concat() {
         adopt(&database, &home, if has_tables { "events" } else { "outbox" });
     }
@@ -51,12 +53,14 @@ fn assert_sent(fixture: &str, stdout: &str, expected: &[&str]) {
         let released = messages_of(tenant, &VERSION.read(&format!("{fixture}.jsonl")));
         for message in sent {
             let original = released.iter().find(|original| original["payload"] == message["payload"]).unwrap();
+            // The message may have new fields and headers, but must keep the released ones. `tenant` only labels a failure.
             assert_includes(&message, original, tenant);
         }
     }
 }
 
 fn keeps_derived_ids(fixture: &str) {
+    // The ids must be the same before and after the schema's migration.
     for migrate in [false, true] {
         let folder = restore(fixture);
         if migrate {
@@ -68,6 +72,7 @@ fn keeps_derived_ids(fixture: &str) {
         let stdout = relay.stdout.clone();
         stdout.wait_until(|lines| lines.len() >= TENANTS.len());
         relay.stop();
+        // `tenants.toml` sets `dead = "block"`, so the events behind the dead one wait for its retry.
         assert_sent(fixture, &stdout.text(), &["pending"]);
 
         folder.ok(&["events", "retry", "--state", "dead", "--all-tenants", "--yes"]);

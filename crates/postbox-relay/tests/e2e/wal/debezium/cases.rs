@@ -3,6 +3,8 @@
 //! That test runs Debezium and postbox over the same rows with each configuration, and compares their Kafka records. The
 //! router is Debezium's outbox transformation, `EventRouter`.
 
+/// `id`, `aggregatetype`, `aggregateid`, `type` and `payload` are Debezium's usual outbox columns. The cases use the others
+/// as payloads, keys and headers of different types. `loose_key` is a key that can be NULL. No case maps `unused`.
 pub(super) const TABLE: &str = "
     CREATE TYPE priority AS ENUM ('low', 'high');
     CREATE TABLE outbox (
@@ -23,7 +25,7 @@ pub(super) const ROWS: &str = include_str!("rows.sql");
 pub(super) const ROW_COUNT: usize = 25;
 pub(super) const MESSAGE_COUNT: usize = 5;
 
-/// The worker's converters are Kafka Connect's default: JSON with schemas.
+/// The properties of the Kafka Connect worker. Its converters are the default ones: JSON with schemas.
 pub(super) const WORKER: &str = "key.converter=org.apache.kafka.connect.json.JsonConverter
 value.converter=org.apache.kafka.connect.json.JsonConverter
 ";
@@ -32,13 +34,16 @@ const STRING: &str = "key.converter=org.apache.kafka.connect.storage.StringConve
 value.converter=org.apache.kafka.connect.storage.StringConverter";
 const JSON: &str = "key.converter=JsonConverter\nkey.converter.schemas.enable=false
 value.converter=JsonConverter\nvalue.converter.schemas.enable=false";
+/// Overrides nothing, so the converters of `WORKER` apply.
 const SCHEMAS: &str = "";
 const BINARY: &str = "key.converter=StringConverter\nvalue.converter=io.debezium.converters.BinaryDataConverter";
+/// `BinaryDataConverter` passes a value that is not bytes on to its delegate, here the JSON converter.
 const DELEGATES: &str = "key.converter=org.apache.kafka.connect.converters.ByteArrayConverter
 value.converter=io.debezium.converters.BinaryDataConverter
 value.converter.delegate.converter.type=org.apache.kafka.connect.json.JsonConverter
 value.converter.delegate.converter.type.schemas.enable=false";
 const JSON_HEADERS: &str = "header.converter=org.apache.kafka.connect.json.JsonConverter";
+/// Also reads the events that `pg_logical_emit_message` writes to the WAL without a row.
 const MESSAGES: &str = "transforms=decode,outbox\nmessage.prefix.include.list=outbox
 transforms.decode.type=io.debezium.connector.postgresql.transforms.DecodeLogicalDecodingMessageContent";
 
@@ -75,6 +80,7 @@ pub(super) const CASES: &[Case] = &[
     ),
     case("binary", &[BINARY], &["table.field.event.payload=blob", "table.field.event.key=loose_key", TOMBSTONES]),
     case("delegates", &[DELEGATES], &["table.field.event.key=blob", EXPAND]),
+    // The row decides the record's topic, partition and timestamp. The column `absent` is missing on purpose.
     case(
         "placed",
         &[SCHEMAS],
@@ -107,6 +113,7 @@ impl Case {
             self.router.iter().flat_map(|lines| lines.lines()).map(|line| format!("transforms.outbox.{line}\n"));
 
         // With errors.tolerance=all, Debezium skips a row that it cannot convert, instead of stopping.
+        // The case's own lines come last, so they override `transforms` and the topic.
         format!(
             "name={name}\ntopic.prefix={name}\nslot.name={name}\nerrors.tolerance=all\n{}\n\
              transforms=outbox\ntransforms.outbox.type=io.debezium.transforms.outbox.EventRouter\n\

@@ -1,4 +1,6 @@
 //! Runs Debezium and postbox over the same rows, configured by the same files, and compares their records.
+//!
+//! Each case is one connector configuration, with its own replication slot and topics. `WORKER` configures Kafka Connect.
 
 use super::cases::{CASES, Case, MESSAGE_COUNT, ROW_COUNT, ROWS, TABLE, WORKER};
 use super::{Database, Record, Topics};
@@ -20,6 +22,7 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
 
     let debezium = Debezium::start(&DebeziumSetup::new(&worker, connectors.clone())).unwrap();
     database.wait_for_streaming(&debezium, CASES.len());
+    // The slots are copied before the rows are written, so that postbox later reads the same changes as Debezium.
     database
         .execute("SELECT pg_copy_logical_replication_slot(slot_name, slot_name || '_copy') FROM pg_replication_slots");
 
@@ -30,7 +33,8 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
     debezium.stop().unwrap();
     topics.read_to_end();
 
-    // The record of a logical message has no context headers.
+    // `from_debezium` is normally inferred from Debezium's context headers, which the record of a logical message lacks.
+    // postbox has not run yet, so all records so far are Debezium's.
     for record in &mut topics.records {
         record.from_debezium = true;
     }
@@ -39,6 +43,8 @@ fn full_tier_postbox_sends_the_records_that_debezium_sends() {
     for (case, connector) in CASES.iter().zip(&connectors) {
         let dead = run_postbox(case, connector, &worker, &mut topics);
         let [theirs, ours] = [true, false].map(|from_debezium| described(case, &topics.records, from_debezium));
+        // Debezium skips a row that it cannot convert, and postbox makes it dead. If both dropped most rows, equal records
+        // would prove little.
         assert!(theirs.len() > ROW_COUNT / 2, "Debezium skipped most rows of {}", case.name);
         println!("{}: {} records, {dead} dead", case.name, ours.len());
 
@@ -90,6 +96,7 @@ fn described(case: &Case, records: &[Record], from_debezium: bool) -> BTreeMap<S
         let partition = record.key.as_ref().map(|_| record.partition);
         let timestamp = record.timestamp_ms.filter(|ms| case.sets("event.timestamp") && *ms < YEAR_2025_MS);
 
+        // The cases that take their payload from the column `doc` expand it as JSON, where the order of fields may differ.
         let json =
             record.value.as_ref().filter(|_| case.sets("payload=doc")).and_then(|v| serde_json::from_slice(v).ok());
         let value = json.map_or_else(|| show(&record.value), |json| format!("{}", with_sorted_fields(json)));
@@ -109,7 +116,7 @@ fn described(case: &Case, records: &[Record], from_debezium: bool) -> BTreeMap<S
         .collect()
 }
 
-/// Later than every timestamp in the rows.
+/// Later than every timestamp in the rows, so a record with a later one has the time of sending.
 const YEAR_2025_MS: i64 = 1_735_689_600_000;
 
 /// Debezium orders the fields of the objects in an array arbitrarily, in the value and in its schema.

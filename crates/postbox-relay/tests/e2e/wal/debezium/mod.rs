@@ -12,6 +12,7 @@ use rdkafka::message::{Headers, Message};
 use rdkafka::topic_partition_list::{Offset, TopicPartitionList};
 use std::time::{Duration, Instant};
 
+/// With several partitions, the tests also compare which one each record goes to.
 const PARTITIONS: i32 = 5;
 
 /// A server of the test's own, because creating a slot waits for every open transaction on the server.
@@ -21,6 +22,7 @@ struct Database {
 
 impl Database {
     fn start() -> Database {
+        // The differential test needs a slot for each case, and a copy of each slot. PostgreSQL allows only ten by default.
         let extra = ["max_replication_slots", "max_wal_senders"].map(|name| (name.into(), "64".into())).into();
         let server =
             Postgres::start_with(PgVersion::installed(), &PgOptions { extra, ..PgOptions::default() }).unwrap();
@@ -86,6 +88,7 @@ impl Topics {
 
         let mut partitions = TopicPartitionList::new();
         for name in &names {
+            // Some records take a timestamp of years ago from their row, so the default retention would delete them.
             Kafka::shared().create_topic(name, PARTITIONS.cast_unsigned(), &[("retention.ms", "-1")]).unwrap();
             for partition in 0..PARTITIONS {
                 partitions.add_partition_offset(name, partition, Offset::Beginning).unwrap();

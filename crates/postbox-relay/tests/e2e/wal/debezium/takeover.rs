@@ -41,6 +41,7 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
+/// The event's number. The JSON converter wraps the payload in a JSON string, such as `"17"`.
 fn number(record: &Record) -> u64 {
     serde_json::from_slice::<String>(record.value.as_ref().unwrap()).unwrap().parse().unwrap()
 }
@@ -92,6 +93,7 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
         let settings = |text: &str| text.parse::<toml::Table>().unwrap();
         assert_eq!(settings(&run("cat postbox.toml")), settings(&localize(imported)));
 
+        // `prepare` ends with `postbox check`, whose only failure must be that Debezium still uses the slot.
         let checked = folder.shell(prepare).stdout;
         let [expected] = blocks("text");
         let problems: Vec<&str> = checked.lines().filter(|line| line.starts_with("FAIL")).collect();
@@ -101,6 +103,7 @@ fn full_tier_no_event_is_lost_across_the_takeover_and_back() {
         run(stop_connector);
         wait_for_free_slot();
         run("postbox check");
+        // This command never exits, so the test starts its equivalent in the background.
         assert_eq!(start, "postbox relay\n");
         let relay = folder.leading_relay();
         wait_for_more(&mut topics, false);
@@ -134,10 +137,12 @@ fn full_tier_no_event_is_lost_across_the_change_from_decoderbufs() {
 
     let database = Database::start();
     let folder = Folder::new();
+    // This removes `plugin.name`, and puts a topic in its place, because the test above uses the same broker.
     let connector = connector
         .replace(r#""plugin.name": "pgoutput""#, r#""transforms.outbox.route.topic.replacement": "decoderbufs""#)
         .replace("5432", &database.server.port().to_string())
         .replace("localhost", "127.0.0.1");
+    // The change must wait until Debezium confirms a position, which by default takes up to a minute.
     let worker = worker.replace("localhost:9092", &Kafka::shared().bootstrap()) + "offset.flush.interval.ms=500";
 
     database.execute(create_table);
@@ -158,6 +163,8 @@ fn full_tier_no_event_is_lost_across_the_change_from_decoderbufs() {
         std::fs::write(folder.file("postbox.toml"), imported.stdout).unwrap();
         folder.ok(&["migrate"]);
 
+        // postbox cannot read a decoderbufs slot, so the hint's SQL creates a new one. Debezium must keep running until it
+        // has confirmed a newer event, so that the two slots overlap.
         let check = || folder.run(&["check"]).stdout;
         let checked = check();
         let (_, suggested_sql) = checked.lines().find_map(|line| line.split_once("and run ")).unwrap();

@@ -23,6 +23,7 @@ const EVENTS: usize = 14;
 fn continues_in_mid_topic(broker: &str, connection: &str, mut seek: impl FnMut(Position)) {
     let config = VERSION.read("receive.toml").replace("BROKER", broker).replace("CONNECTION", connection);
 
+    // Today's binary must work on the schema of 0.3.0, and on the migrated one.
     for migrate in [false, true] {
         let database = Database::restore_queue(VERSION, broker);
         let folder = Folder::with_config(&config).env("DATABASE_URL", &database.url);
@@ -30,6 +31,7 @@ fn continues_in_mid_topic(broker: &str, connection: &str, mut seek: impl FnMut(P
             folder.ok(&["migrate"]);
         }
 
+        // `Stored` is where 0.3.0 left the broker's groups.
         seek(Position::Stored);
         // `receives` runs `postbox receive`, which moves the messages into the queue, and asserts these totals. `applies`
         // asserts that a worker then gets exactly the given events.
@@ -37,6 +39,7 @@ fn continues_in_mid_topic(broker: &str, connection: &str, mut seek: impl FnMut(P
         assert_stored_as_released(&database, broker);
 
         database.applies("analytics", &["u1", "u2"]);
+        // `p1` is already applied, and `q2` waits behind the dead `q1`. An event's name is also its type.
         database.applies("billing", &["a1", "a2", "a3", "b1", "b2", "p2", "r1", "r2"]);
         folder.ok(&["events", "retry", "--consumer", "billing", "--type", "q1", "--yes"]);
         database.applies("billing", &["q1", "q2"]);
@@ -81,6 +84,7 @@ fn kafka_continues_in_mid_topic() {
 fn redis_continues_in_mid_topic() {
     let url = url(Redis::shared().unwrap().port);
     let mut connection = redis::Client::open(&*url).unwrap().get_connection().unwrap();
+    // A group has its consumer's name, unless `receive.toml` sets `group`, as it does for `analytics`.
     let groups = [
         ("upgrade_v3_orders", "billing"),
         ("upgrade_v3_payments", "billing"),
@@ -91,6 +95,7 @@ fn redis_continues_in_mid_topic() {
         let mut commands = redis::pipe();
         for (topic, group) in groups {
             let dump = std::fs::read(VERSION.path(&format!("redis-{topic}.dump"))).unwrap();
+            // The 0 means that the key never expires.
             commands.cmd("RESTORE").arg(topic).arg(0).arg(dump).arg("REPLACE");
 
             if position == Position::Oldest {

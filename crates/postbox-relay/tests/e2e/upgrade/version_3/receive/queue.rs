@@ -59,7 +59,8 @@ impl Queue {
         relay.stop();
     }
 
-    /// Like [`Database::applies`], and the stored events must be intact.
+    /// Applies all due events as a worker would, and asserts that they are exactly `expected`, listed by aggregate. Those
+    /// from the fixture must still have the content that `queue-events.sql` published.
     fn applies(&self, consumer: &str, expected: &[&str]) -> Vec<Taken> {
         let applied = self.database.applies(consumer, expected);
 
@@ -73,6 +74,8 @@ impl Queue {
     }
 
     fn shows_its_state(&self) {
+        // `pending` also counts `abandoned`, `leased` and `behind leased`, and `retry` also counts `deferred`. The waiting
+        // events are `behind dead` and `behind retry`.
         let billing = json!({ "received": 12, "pending": 4, "retry": 2, "waiting": 2, "dead": 1 });
         let ledger = json!({ "received": 3, "pending": 0, "early": 2, "paused": { "why": "the upgrade" } });
         assert_includes(&status(&self.folder, "billing"), &billing, "billing");
@@ -80,6 +83,7 @@ impl Queue {
 
         let dead = self.folder.json(&["events", "list", "--consumer", "billing", "--state", "dead", "--json"]);
         assert_eq!(dead[0]["error"], "no such customer");
+        // This is the operator's reason for discarding the event of `x`.
         assert!(self.folder.ok(&["events", "log", "--json"]).stdout.contains("a test order"));
     }
 
@@ -91,6 +95,7 @@ impl Queue {
     }
 
     /// New events must join the stored lanes, and so wait behind the old events of their aggregates.
+    /// `lease` is the id of the lease that the surviving worker holds on `leased`.
     fn keeps_arrival_order(&self, lease: &str) {
         self.deliver(
             "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type)
@@ -101,6 +106,7 @@ impl Queue {
         self.database.complete(lease);
         self.applies("billing", &["behind leased", "new"]);
 
+        // A worker's request for events also removes expired leases. It gets nothing, because `abandoned` then backs off.
         until("the abandoned lease has expired", || {
             self.database.sql("UPDATE postbox.queue_lease SET expires_at = '2000-01-01'");
             self.applies("billing", &[]);
@@ -109,6 +115,7 @@ impl Queue {
 
         self.database.end_backoffs_on("2000-01-01");
         let retried = self.applies("billing", &["abandoned", "deferred", "retry", "behind retry", "new"]);
+        // A crash and a failure each use an attempt, but a deferral does not.
         assert_eq!(Vec::from_iter(retried.iter().map(|event| event.attempts)), [1, 0, 1, 0, 0]);
 
         self.folder.ok(&["events", "retry", "--consumer", "billing", "--state", "dead,discarded", "--yes"]);
@@ -120,6 +127,7 @@ impl Queue {
             "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, aggregate_seq)
              VALUES ('account', 's', 'new', 2)",
         );
+        // The new event fills the gap before `third`, but the consumer is still paused.
         self.applies("ledger", &[]);
 
         self.folder.ok(&["resume", "ledger"]);
@@ -165,15 +173,19 @@ fn postgres_workers_keep_their_privileges_and_their_commit_policy() {
     let database = Database::restore_queue(VERSION, "postgres-queue");
     let role = postbox_testkit::unique_name("worker");
     let grants = Folder::new().ok(&["migrate", "queue", "--print", "--dialect", "postgres", "--roles", &role]).stdout;
+    // Run only the script's last transaction, which has the grants, so that the role exists before the migration.
     database.sql(&grants[grants.rfind("BEGIN;").unwrap()..]);
+    // The worker must not depend on PostgreSQL's default, by which everyone may call the migration's new functions.
     database.sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC");
 
     let database = Queue::open(database, true).database;
     let as_worker = |sql: &str| database.sql(&format!("SET ROLE {role}; {sql}"));
     let lease = &as_worker("SELECT lease FROM postbox.take('billing', 1)")[0][0];
     as_worker(&format!("SELECT postbox.fail('{lease}', 'an error')"));
+    // This call only has to be permitted. The lease's id serves as an arbitrary UUID for a worker named `new`.
     as_worker(&format!("SELECT postbox.queue_dispatch('billing', '{lease}', 'new', 1, '{{}}', 1, 1)"));
 
     assert_eq!(database.sql("SELECT failures > 0 FROM postbox.queue_counter"), [["t"]]);
+    // Existing consumers may have handlers that commit by themselves, so the migration must keep allowing that.
     assert_eq!(database.sql("SELECT bool_or(refuses_commit) FROM postbox.queue_consumer"), [["f"]]);
 }
