@@ -130,11 +130,13 @@ enum Command {
 
 /// Runs the `postbox` command line with this process's arguments and environment.
 pub fn main() -> ExitCode {
+    // An invalid environment is reported later, when the command reads it again.
     let format = log_format(config_argument().as_deref(), &environment().unwrap_or_default());
     console::set_format(format);
 
     let outcome = match parse_arguments() {
         Ok(cli) => cli.run(),
+        // clap would print plain text into a JSON log. Its help and version go to stdout, and stay as they are.
         Err(error) if error.use_stderr() && format == LogFormat::Json => {
             Err(Failure::usage(error.to_string().trim_end()))
         }
@@ -158,6 +160,7 @@ fn parse_arguments() -> Result<Cli, clap::Error> {
 
 /// The value of `--config`. It is needed before parsing, whose own messages already have the configured format.
 fn config_argument() -> Option<PathBuf> {
+    // The arguments after `--` belong to the application of `postbox run`.
     let mut arguments = std::env::args_os().take_while(|argument| argument != "--");
     while let Some(argument) = arguments.next() {
         match argument.to_str().and_then(|text| text.strip_prefix("--config")) {
@@ -206,6 +209,7 @@ impl Cli {
             _ if matches!(self.command, Command::ResetCopy(_)) => {
                 Err(Failure::usage("reset-copy deletes the events of one tenant at a time").remedy("use --tenant NAME"))
             }
+            // Without `[tenants]`, only `--all-tenants` gets this far, and must not be silently ignored.
             Reach::Whole if settings.tenants.is_some() => run(settings),
             Reach::Named { .. } if !all_tenants => {
                 Err(Failure::usage("the configuration has tenants, and none is selected")
@@ -222,6 +226,9 @@ impl Cli {
 
 impl Command {
     /// What the command does with `[tenants]` if no option selects a tenant.
+    ///
+    /// A `Whole` command runs once and handles the tenants itself. `Each` runs once per tenant. `Named` requires
+    /// `--tenant` or `--all-tenants`, and with `is_search`, finding nothing in one tenant is no failure.
     fn reach(&self) -> Reach {
         match self {
             Command::Relay(args) if args.is_once() => Reach::Each,
@@ -273,12 +280,14 @@ impl Command {
     /// Runs a command that needs the configuration.
     fn run(self, settings: &Settings) -> Result<ExitCode, Failure> {
         let service = || Service::new(settings);
-        // For the commands that expect the database to exist already.
+        // For the commands that expect the database to exist already. It prints a note if no database is configured and the
+        // default SQLite file is missing, which usually means that `DATABASE_URL` was forgotten.
         let existing = || {
             config::note_missing_url(settings);
             service()
         };
 
+        // `narrow` keeps only the sources that `--source` names.
         match self {
             Command::Schema(schema::Command::Register(args)) => block_on(register::run(&service(), args)),
             Command::Run(args) => run::relay::run(settings, &args),
@@ -303,6 +312,8 @@ impl Command {
             Command::Seek(scoped) => block_on(seek::run(&scoped.narrow(existing())?, scoped.args)),
             Command::Dashboard(args) => block_on(dashboard::run(&existing().settings, &args)),
             Command::Reconcile(scoped) => {
+                // The narrowed service selects the streams. The full one is needed because the consumer may be in
+                // another source.
                 return block_on(reconcile::run(&existing(), &scoped.narrow(service())?, &scoped.args));
             }
             Command::Verify(args) => return block_on(verify::run(&service(), &args)),

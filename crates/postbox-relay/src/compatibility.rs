@@ -80,7 +80,8 @@ pub(crate) fn breaking_changes(old: &Value, new: &Value) -> Vec<BreakingChange> 
     comparison.found
 }
 
-/// Subschemas that have their own `$id` and contain references relative to it.
+/// Subschemas that have their own `$id` and contain references relative to it. `resolve` would look those up in the root
+/// schema, and so miss a change to their real targets.
 fn bundled_subschemas(schema: &Value) -> Vec<&Value> {
     let is_local_reference =
         |part: &Value| part.get("$ref").and_then(Value::as_str).is_some_and(|to| to.starts_with('#'));
@@ -159,12 +160,14 @@ impl<'a> Comparison<'a> {
             }
         }
 
+        // Before draft 2020-12, `items` can be a list with one schema for each position of a tuple.
         if let (Some(before), Some(after)) = (old.as_array(), new.as_array())
             && before.len() == after.len()
         {
             return self.compare_pairwise(field, before, after);
         }
 
+        // Boolean schemas and lists of different lengths have no keywords to compare.
         let are_objects = old.is_object() && new.is_object();
         if old != new && !are_objects {
             return self.add(field, Affected::Unclear, format!("schema changed from {old} to {new}"));
@@ -263,6 +266,7 @@ impl<'a> Comparison<'a> {
             types.contains(name) || (name == "integer" && types.contains("number"))
         };
 
+        // An empty set means that `type` is absent. Other keywords may still restrict the type, so the effect is unknown.
         if old.is_empty() != new.is_empty() {
             return self.unclear(field, "type");
         }
@@ -315,6 +319,7 @@ impl<'a> Comparison<'a> {
 
             match (old_properties.and_then(|all| all.get(name)), new_properties.and_then(|all| all.get(name))) {
                 (Some(_), None) => {
+                    // Old consumers may read even an optional field. `continue` avoids a second report about `required`.
                     self.add(&path, Affected::OldConsumers, "field removed");
                     if forbids_additional_fields(new) {
                         self.add(
@@ -333,6 +338,7 @@ impl<'a> Comparison<'a> {
                     );
                 }
                 (None, Some(after)) => {
+                    // The old version validates this name against `additionalProperties`, so that was the field's schema.
                     if let Some(others) = old.get("additionalProperties").filter(|others| others.is_object()) {
                         self.compare(&path, others, after);
                     }
@@ -466,6 +472,7 @@ mod tests {
             assert_eq!(changes(&old, &new), [""; 0]);
         }
 
+        // `unevaluatedProperties` is unclear only if the set of fields that it covers changes. Here and below, it does not.
         let paid = |note| {
             json!({
                 "properties": {"by": {"oneOf": [{"properties": {"card": {}}}], "unevaluatedProperties": false}, "note": note},
@@ -575,6 +582,7 @@ mod tests {
 
         let found = changes(&schema(json!({"type": "string"})), &schema(json!({"type": "array"})));
         assert_eq!(found[0], "stops[].city: OldConsumers: type changed from string to array");
+        // The change is reported once for old consumers and once for new ones, and not again under `next`.
         assert_eq!(found.len(), 2, "{found:?}");
     }
 
@@ -587,14 +595,18 @@ mod tests {
             (json!({"$ref": "https://example.com/order-1.json"}), json!({"$ref": "https://example.com/order-2.json"})),
             (json!({"type": "string"}), json!({})),
             (json!(true), json!(false)),
+            // Only one version has a reference, and there is a constraint beside it.
             (
                 json!({"type": "string"}),
                 json!({"$ref": "#/$defs/s", "maxLength": 2, "$defs": {"s": {"type": "string"}}}),
             ),
+            // `not` is not compared, and the target of its reference changes.
             (
                 json!({"not": {"$ref": "#/$defs/s"}, "$defs": {"s": {"type": "string"}}}),
                 json!({"not": {"$ref": "#/$defs/s"}, "$defs": {"s": {"type": "number"}}}),
             ),
+            // The next four change a target that `resolve` cannot find: by an anchor, by an `$id`, within a bundled
+            // subschema, and by a dynamic anchor.
             (
                 json!({"$ref": "#s", "$defs": {"s": {"$anchor": "s"}}}),
                 json!({"$ref": "#s", "$defs": {"s": {"$anchor": "s", "not": {}}}}),
@@ -617,6 +629,7 @@ mod tests {
                 json!({"$dynamicRef": "#s", "$defs": {"s": {"$dynamicAnchor": "s", "type": "string"}}}),
                 json!({"$dynamicRef": "#s", "$defs": {"s": {"$dynamicAnchor": "s", "type": "number"}}}),
             ),
+            // The new field changes what `unevaluatedProperties` forbids.
             (
                 json!({
                     "allOf": [{"$ref": "#/$defs/s"}],

@@ -26,6 +26,7 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
+    /// One expiry per source. `schemas` lists a source once, even if it has both an outbox and a queue.
     pub(crate) fn all(settings: &Settings) -> Vec<Expiry> {
         settings.schemas().into_iter().filter_map(Expiry::new).collect()
     }

@@ -56,7 +56,8 @@ impl DynSink for Intercepted {
     }
 
     fn dyn_send<'a>(&'a self, batch: &'a [Message]) -> BoxFuture<'a, Vec<Outcome>> {
-        // A sink may take its ordering position when it is called, so the call cannot wait for the first poll.
+        // A sink may fix the order of its batches when it is called, so this polls once to call it right away. The no-op
+        // waker loses no wake-up, because the caller polls the future again with its own.
         let mut sending = Box::pin(self.send_allowed(batch));
         match sending.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(outcomes) => Box::pin(std::future::ready(outcomes)),

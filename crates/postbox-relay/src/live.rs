@@ -36,6 +36,7 @@ pub(crate) async fn report(console: Console, streams: Vec<(Arc<str>, Arc<StreamC
     };
     let mut streams: Vec<Progress> = streams.into_iter().map(track).collect();
 
+    // The rotation below needs at least one stream.
     if !is_terminal() || streams.is_empty() {
         return log_periodically(&mut streams, &monitors).await;
     }
@@ -48,6 +49,7 @@ pub(crate) async fn report(console: Console, streams: Vec<(Arc<str>, Arc<StreamC
             let status = stream_status(&monitors, &progress.name);
             live_line(&progress.name, &now, rate, status.as_ref(), progress.blocked_label())
         };
+        // Hidden streams are sampled too, so that each rate covers only the last interval.
         let lines: Vec<String> = streams.iter_mut().map(line).collect();
 
         // Show the streams in rotation, because one truncated line would hide the last ones.
@@ -171,6 +173,7 @@ mod tests {
             [Progress { name: "main".into(), counters: Arc::default(), before, sampled_at: Instant::now() }];
         let mut logging = pin!(log_periodically(&mut streams, &[]));
 
+        // The waits add up. The first line is due at 30 seconds, and the counters do not change afterwards.
         for (after, lines) in [(29, 0), (2, 1), (60, 1)] {
             assert!(tokio::time::timeout(Duration::from_secs(after), &mut logging).await.is_err());
             let output = std::fs::read_to_string(output.path()).unwrap();

@@ -5,6 +5,7 @@ use std::path::Path;
 
 const UPDATE: &str = "UPDATE_DOCS=1 cargo test -p postbox-relay --lib reference_pages";
 const MARKER: &str = "<!-- The rest of this page is generated. See CONTRIBUTING.md. -->\n";
+/// The commands that share the page `maintenance-commands.md`.
 const MAINTENANCE: [&str; 6] = ["reshard", "rebase", "reset-copy", "recover", "repair", "retire"];
 
 /// Compares the part of the page after the marker. The introduction before it is not generated.
@@ -20,6 +21,7 @@ fn assert_current(page: &str, generated: &str) {
     }
 }
 
+/// One Markdown section for the command, and one for each subcommand. Only `postbox` itself lists the global options.
 fn help_sections(command: &mut clap::Command) -> String {
     const GLOBAL_OPTIONS: [&str; 4] = ["--config <FILE>", "--tenant <NAME>", "--all-tenants", "-h, --help"];
 
@@ -43,6 +45,7 @@ fn help_sections(command: &mut clap::Command) -> String {
 #[test]
 fn commands() {
     let mut cli = crate::cli::definition();
+    // Building gives each subcommand its full name, such as `postbox events list`, for its heading.
     cli.build();
 
     assert_current("commands.md", &help_sections(&mut cli));
@@ -56,11 +59,14 @@ fn commands() {
 
 #[test]
 fn configuration() {
+    // The entries come from the commented default configuration. One without a setting is the header of a TOML table.
     let lines = entries().into_iter().map(|Entry { table, setting, description }| {
         let Some((key, value)) = setting else {
             return format!("\n## `[{table}]`\n\n{description}\n\n| Key | Default | Description |\n|---|---|---|\n");
         };
 
+        // The value in that file is the default, unless the description names another or says that the key is required.
+        // The value is then only an example.
         match (description.split_once(" Default: "), description.strip_prefix("Required. ").map(|d| (d, "required"))) {
             (Some((about, default)), _) | (_, Some((about, default))) => {
                 format!("| `{key}` | {default} | {about} Example: `{value}` |\n")

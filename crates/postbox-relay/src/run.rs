@@ -37,6 +37,7 @@ use tokio::task::JoinSet;
 /// cursor cannot be trusted. If only some streams are refused, they are logged and retried.
 pub async fn run_with(settings: &Settings, stop: impl Future<Output = ()> + Send) -> Result<Stopped, Failure> {
     let runner = Runner::from_settings(settings)?;
+    // Given `None`, `bind` would pick a free port, which an embedded relay must not open unasked.
     let listener = http::bind(settings.http.listen.or(Some(Listen::Off))).await?;
     let monitors = runner.monitors(&Service::new(settings));
     let _dashboard = Dashboard::start(settings, settings.dashboard.as_ref(), monitors.clone())?;
@@ -92,6 +93,8 @@ async fn migrate_databases(settings: &Settings, lifetime: Duration) -> Result<()
     }
 
     // Even without a configured consumer, install the queue for those that workers or migrations declare later.
+    // `possible_queues` adds the queue beside each outbox whose stream delivers into queues. `prints` means that the sink
+    // is stdout.
     let mut queues = settings.queues();
     let main_has_sink = settings.stream.get(MAIN_STREAM).is_some_and(|main| !main.prints());
     if main_has_sink && queues.is_empty() {
@@ -102,6 +105,7 @@ async fn migrate_databases(settings: &Settings, lifetime: Duration) -> Result<()
         for part in ["inbox", "queue"] {
             service.migrate(queue, part).await.map_err(|error| error.in_database(queue))?;
         }
+        // A MySQL dump may have left out the stored routines.
         service.restore_routines_at_start(queue).await;
         service.declare_consumers(queue, lifetime).await.map_err(|error| error.in_database(queue))?;
     }
@@ -133,8 +137,10 @@ const BACKOFF_MAX_WITH_APPLICATION: Duration = Duration::from_secs(4);
 /// The streams and receivers of a configuration, built but not started.
 pub struct Runner {
     pub(crate) streams: Vec<NamedStream>,
+    /// Record in the database where this relay delivers, so that the relays of a stream can compare their destinations.
     pub(crate) reporters: Reporters,
     pub(crate) receivers: Vec<Arc<Receiver>>,
+    /// One timer per database, which deletes expired inbox rows, stored responses and queue records.
     pub(crate) expiries: Vec<Expiry>,
     /// With `[tenants]`, this runs the streams, and the other fields are empty.
     tenants: Option<Tenants>,
@@ -172,6 +178,7 @@ impl Runner {
             Some(tenants) => Arc::new([Monitor::of_tenants(&service.settings, tenants)]),
             None => {
                 let monitors = Monitor::all(service, &self.streams, &self.receivers);
+                // The reporters have no task of their own. The monitors' status polls drive them.
                 for monitor in monitors.iter() {
                     monitor.attach(&self.reporters);
                 }
@@ -217,6 +224,7 @@ impl Runner {
 
         let mut running = JoinSet::new();
         for stream in self.streams {
+            // A stream that fills consumers' queues must keep their declarations alive, even while it has no lease.
             if let Some(queues) = stream.queues.clone() {
                 let counters = stream.stream.counters();
                 let mut stopped = stopped.clone();
@@ -254,6 +262,7 @@ impl Runner {
 
             match ended {
                 None => {
+                    // `finish` records what has changed since the last status poll.
                     if matches!(outcome, Ok(Stopped::Clean)) {
                         self.reporters.finish().await;
                     }

@@ -16,7 +16,7 @@ pub(crate) const DEBOUNCE_WINDOW: Duration = Duration::from_secs(1);
 
 static IS_STOPPING: AtomicBool = AtomicBool::new(false);
 
-/// Whether a signal has ended a relay in this process, so that no further one should start.
+/// Whether a signal has ended a relay in this process. A command that runs for one tenant after another then stops.
 pub(crate) fn is_stopping() -> bool {
     IS_STOPPING.load(Relaxed)
 }

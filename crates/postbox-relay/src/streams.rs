@@ -24,12 +24,13 @@ use std::sync::Arc;
 pub(crate) struct NamedStream {
     pub(crate) name: Arc<str>,
     pub(crate) stream: Stream<BoxGroup, Box<dyn DynSink>>,
+    /// The counts of the stream's delivery results, by event type and destination.
     pub(crate) tally: Arc<Tally>,
     /// The stream's sink, if it fills queues or looks for consumers.
     pub(crate) queues: Option<QueueSink>,
 }
 
-/// Turns a stream's configured sink into the one that it uses.
+/// Turns a stream's configured sink into the one that it uses. The demo and `postbox verify` intercept sends this way.
 pub(crate) type WrapSink<'a> = &'a dyn Fn(Box<dyn Connector>) -> Box<dyn DynSink>;
 
 pub(crate) fn build_all(settings: &Settings) -> Result<Vec<NamedStream>, Failure> {
@@ -38,6 +39,7 @@ pub(crate) fn build_all(settings: &Settings) -> Result<Vec<NamedStream>, Failure
 
 pub(crate) fn build_wrapped(settings: &Settings, wrap: WrapSink<'_>) -> Result<Vec<NamedStream>, Failure> {
     let builder = Builder::new(settings)?;
+    // Through this, streams on the same database share connections.
     let mut databases = Databases::default();
 
     let mut streams = Vec::new();
@@ -89,6 +91,7 @@ impl Builder {
     ) -> Result<NamedStream, Failure> {
         let section = &settings.stream[name];
 
+        // The guard makes the route reject an event whose payload does not match its type's schema.
         let mut route = self.validator.guard(route);
         if let Some(schemas) = schemas {
             route = with_encoder(route, schemas);
@@ -132,6 +135,8 @@ fn relay_options(settings: &Settings, name: &str, stream: &StreamSettings) -> Re
 /// Like [`sink_and_route`], for a sink that is going to send.
 fn ready_sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Connector>, Route), Failure> {
     let stream = &settings.stream[name];
+    // A table such as `[stream.main.kafka]` without the key `sink` is an error, because the events would count as published
+    // without ever reaching that broker. If `sink` names another sink, a warning is enough.
     match stream.unused_sink_table(name) {
         Some(unused) if stream.sink_is_implicit => return Err(unused.into()),
         Some(unused) => tracing::warn!("{unused}; hint: {}", unused.remedy),
@@ -147,6 +152,7 @@ fn ready_sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Conn
 
 /// Whether the stream's sink must look up the database's consumers, in order to fill their queues.
 fn looks_for_consumers(settings: &Settings, name: &str) -> bool {
+    // If `main` has no `sink` key, subscribers may rely on it even where the configuration does not make it fill queues.
     settings.fills_queues(name) || (name == MAIN_STREAM && settings.may_have_subscribers())
 }
 
@@ -243,6 +249,7 @@ fn sink_mode(settings: &Settings, name: &str, stream: &StreamSettings) -> Told {
         return Told::Nothing;
     }
     if stream.prints() {
+        // Another sink's table casts doubt on `sink = "stdout"`, so this counts as printing by default (`Nothing`).
         return if stream.unused_sink_table(name).is_some() { Told::Nothing } else { Told::Print };
     }
 

@@ -58,9 +58,13 @@ fn unused_schemas(settings: &Settings) -> Option<(String, String)> {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         // An event's schema is named like `order.placed.1.json`.
         let has_version = name.rsplit('.').nth(1).is_some_and(|version| version.parse::<i32>().is_ok());
+
+        // The first quoted string after each `"$ref"` is its target.
         let mut references = texts.iter().flat_map(|text| text.split("\"$ref\"").skip(1));
         let is_referenced = references.any(|rest| rest.split('"').nth(1).is_some_and(|target| target.contains(&*name)));
 
+        // The last condition excludes the files directly in `dir`, and their namesakes in subfolders, whose events
+        // are validated.
         has_version && !is_referenced && !dir.join(&*name).exists()
     };
     let unused = Vec::from_iter(files.iter().filter(is_unused));

@@ -23,12 +23,14 @@ fn template(commands: &clap::Command) -> String {
     let header = styles.get_header();
     let literal = styles.get_literal();
 
+    // A style prints its escape code as `{header}`, and its reset as `{header:#}`. Clap fills in the other placeholders.
     let mut template = String::from("{about-with-newline}\n{usage-heading} {usage}\n");
     for (task, names) in GROUPS {
         template += &format!("\n{header}{task}:{header:#}\n");
 
         for command in names.iter().filter_map(|name| commands.find_subcommand(name)) {
             let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            // The column fits the longest name, `completions`, and two spaces.
             template += &format!("  {literal}{:<13}{literal:#}{about}\n", command.get_name());
         }
     }

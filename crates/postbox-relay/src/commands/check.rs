@@ -39,6 +39,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     conclude(report.problems(), report.misconfigured)
 }
 
+/// Exits with 2 (`usage`) if the configuration is invalid, and with 3 (`unwell`) for any other problem.
 fn conclude(problems: usize, is_misconfigured: bool) -> Result<(), Failure> {
     let summary = match problems {
         0 => return Ok(()),

@@ -153,7 +153,8 @@ fn collect_answers(args: &InitArgs) -> Result<Answers, Failure> {
     Ok(Answers { domain, events, sink, volume, order, retention, language, database, existing })
 }
 
-/// A command line that gives all other options never prompts, so that scripts can omit these two.
+/// Asks for `--database` and `--existing`. A command line that gives all other options never prompts, so that scripts can
+/// omit these two.
 fn collect_source_answers(args: &InitArgs) -> Result<(Database, Existing), Failure> {
     let InitArgs { domain, events, broker, volume, order, retention, language, .. } = args;
     let is_scripted = matches!(
@@ -164,6 +165,7 @@ fn collect_source_answers(args: &InitArgs) -> Result<(Database, Existing), Failu
     let database = args.database.or(is_scripted.then_some(Database::Postgres));
     let database = ask_choice(database, "Database of the service", "postgres")?;
 
+    // DynamoDB has only one source, so the answer would not change the recommendation.
     let skips_prompt = is_scripted || database == Database::Dynamodb;
     let existing = args.existing.or(skips_prompt.then_some(Existing::None));
     let existing = ask_choice(existing, "Where does the application already write its events?", "none")?;
@@ -183,6 +185,7 @@ fn parse_events(text: &str, Sink(sink): Sink) -> Result<Vec<names::EventType>, S
 }
 
 fn parse_volume(text: &str) -> Result<u32, String> {
+    // This accepts `10,000` and `10_000`. Other commas stay invalid, so that `1,5` is not read as 15.
     let digits = text.replace(",000", "000").replace('_', "");
     let number = digits.parse::<u32>().ok().filter(|number| (1..=VOLUME_MAX).contains(number));
     number.ok_or_else(|| format!("invalid volume {text:?}; hint: use a number from 1 to {VOLUME_MAX}"))

@@ -79,9 +79,11 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let mut databases = args.targets(&service.settings);
     let selected = Settings::select(databases.clone(), args.source.as_deref());
     if let Ok(database) = &selected {
-        // A build without the database's driver cannot start the task below, and this error says what still works.
+        // In a build without the database's driver, `for_each_database` fails before it runs its closure. The request
+        // is validated here first, because its error says what still works.
         args.request(&service.settings, *database)?;
     }
+    // Otherwise all databases are migrated, and it does not matter that `select` could not choose a single one.
     if args.source.is_some() || databases.is_empty() {
         let name = selected?.name;
         databases.retain(|database| database.name == name);
@@ -98,6 +100,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     for_each_database(service, databases, async |database| {
         let parts = args.request(&service.settings, database)?.parts;
 
+        // The warning says how a first migration could affect the application that owns the database.
         if let Some(warning) = service.install_warning(database).await? {
             console::notice(&format!("warning: {warning}"));
             confirm_old_sqlite(database, Confirm { yes: args.yes })?;
@@ -120,6 +123,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             console::notice(&database.label(&change));
         }
         if parts.contains(&"queue") {
+            // Declaring the configured consumers now lets their workers start before any relay has run.
             service.register_consumers(database).await?;
         }
         Ok(())

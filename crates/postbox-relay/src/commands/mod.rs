@@ -1,5 +1,8 @@
 //! One module per command, with its arguments, help and output. The work itself is done by the service layer.
 //! Data goes to stdout. Messages and prompts go to stderr.
+//!
+//! Four modules are not commands: `scope` is the option `--source`, `once` is `postbox relay --once`, `confirm` asks before
+//! an irreversible change, and `output` prints results.
 
 pub(crate) mod check;
 pub(crate) mod completions;

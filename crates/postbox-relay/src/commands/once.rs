@@ -45,8 +45,10 @@ pub(super) async fn run(
 
     let run = service.begin_run().await?;
     let counters = runner.counters();
+    // If every stream prints to stdout, none can deliver once the pipe is closed.
     let prints = service.settings.stream.values().all(|stream| stream.prints());
 
+    // An `Expiry` deletes expired ids, responses and queue records. The run drives each one, so that it can wait for it.
     let expiries = std::mem::take(&mut runner.expiries);
     let expired = tokio::time::timeout(EXPIRY_MAX, join_all(expiries.iter().map(Expiry::catch_up)));
     let stop = async {
@@ -58,6 +60,7 @@ pub(super) async fn run(
         }
     };
 
+    // Reporters store where this relay delivers. A scheduled run reports that when it ends.
     runner.reporters.set_scheduled();
     runner.run(stop).await?;
 
@@ -67,6 +70,7 @@ pub(super) async fn run(
         let counters = counters.snapshot();
         console.notice(&format!("stream {}: {} delivered; {}", left.stream, counters.published, describe(left)));
 
+        // `left.dead` counts all dead events, and `counters.dead` only those that died in this run.
         let fails_on_dead = left.dead > 0 && (!ignores_old_dead || counters.dead > 0);
         if left.has_work() || fails_on_dead {
             let last_error = counters.last_error.as_ref().or(left.last_error.as_ref());
@@ -95,6 +99,7 @@ pub(super) async fn finished(service: &Service, run: &Run, counters: &Counters, 
 
     loop {
         let polled = Instant::now();
+        // A failed status query must not look like an empty backlog, so it gets the longest timeout below.
         let leftovers = service.leftovers(run).await.ok();
         let active = Vec::from_iter(leftovers.iter().flatten().filter(|left| !left.is_paused));
 
@@ -128,6 +133,7 @@ pub(super) async fn finished(service: &Service, run: &Run, counters: &Counters, 
 
 /// How long to wait for progress. `is_trying` means that a stream has events in flight, or has not had its lease yet.
 fn idle_timeout(streams: &[&Leftovers], is_trying: bool, timeout_max: Duration) -> Duration {
+    // `is_behind`: events from before the run may be unread. `has_work` also counts retry, waiting and replay events.
     // `has_old_position`: the stream has not stored its position in MongoDB's or DynamoDB's change log during this run.
     let has_unread = streams.iter().any(|left| left.is_behind || left.has_old_position);
     let has_work = streams.iter().any(|left| left.has_work());
@@ -147,6 +153,7 @@ fn idle_timeout(streams: &[&Leftovers], is_trying: bool, timeout_max: Duration) 
 
 /// For example "left: 2 retry, 1 dead; 5 delayed, not due yet".
 fn describe(left: &Leftovers) -> String {
+    // Unless the stream is behind, its pending events were written during the run, and belong to the next one.
     let pending = if left.is_behind { left.pending } else { 0 };
     let counts = [
         (pending, "pending"),

@@ -1,4 +1,6 @@
 //! Prints the results of commands: text, tables, JSON, and the errors of several databases.
+//!
+//! Text from events passes through `escape`, so that it cannot control the terminal or forge a line.
 
 use crate::config::Database;
 use crate::escape;
@@ -76,6 +78,7 @@ pub(super) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
 /// Cuts a consumer's error down to its first line, for a table's cell. Returns the other lines, usually a stack, as a
 /// paragraph to print after the table. A stream's error stays whole.
 pub(super) fn take_stack(service: &Service, name: &str, error: &mut Option<String>) -> String {
+    // `name` is that of a stream or a consumer, and `settings.receive` has only the consumers.
     let Some(error) = error.as_mut().filter(|_| service.settings.receive.contains_key(name)) else {
         return String::new();
     };

@@ -48,6 +48,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             service.rebase_unread_outbox(database).await?;
         }
 
+        // This entry stands for a consumer's queue, which has no cursor to reset.
         if database.is_queue {
             args.confirm.ask(&database.label(&format!("This sets the queue's sequences in {url}.")))?;
             advance_sequences(service, database).await?;
@@ -55,6 +56,8 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
             return Ok(());
         }
 
+        // The other sources read the application's tables, and can derive an event's id from its row's key. A reused key
+        // needs a new id, or consumers would drop the event as a duplicate.
         let consequence = if database.is_own_outbox() {
             COPY_NOTICE
         } else {

@@ -72,14 +72,17 @@ enum Verdict {
     Missing,
 }
 
-/// `scope` has the sources whose streams are compared. The consumer may be in another one.
+/// `scope` is `service` narrowed by `--source`, and selects the streams to compare. `service` has all sources, because the
+/// consumer may be in another one.
 pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Result<ExitCode, Failure> {
     let request = args.request(&service.settings)?;
     let streams = match (&args.stream, &args.consumer) {
         (None, None) if !scope.settings.stream.is_empty() => scope.settings.stream.keys().map(String::as_str).collect(),
+        // Without a name, `stream_name` returns the only stream, and fails unless there is exactly one.
         (name, _) => vec![scope.stream_name(name.as_deref())?],
     };
 
+    // An unknown stream is left to `Service::reconcile`, whose error lists the known ones.
     for stream in streams.iter().filter(|name| service.settings.stream.contains_key(**name)) {
         if !scope.settings.stream.contains_key(*stream) {
             return Err(
@@ -106,6 +109,7 @@ pub(crate) async fn run(service: &Service, scope: &Service, args: &Args) -> Resu
         }
         if !args.format.json {
             let section = service.settings.stream.get(stream);
+            // `--resend` replays the events, which the DynamoDB source does not support.
             let can_replay =
                 section.is_some_and(|stream| service.settings.database_of(stream).section.dynamodb.is_none());
             print(&text(&result, can_replay && !args.resend))?;
@@ -150,6 +154,7 @@ impl Args {
     }
 }
 
+/// Never returns. The return type only matches the other arm of the caller's `select!`.
 async fn report_progress(stream: &str, progress: &ReconcileProgress) -> Reconciliation {
     loop {
         tokio::time::sleep(PROGRESS_INTERVAL).await;
@@ -222,6 +227,7 @@ fn text(result: &Reconciliation, suggests_resend: bool) -> String {
         text += &format!("{stream}: the consumer has ignored {} of them because of their type\n", result.ignored);
     }
     for (reason, events) in &result.unverifiable {
+        // Zero means that the source cannot even list these events.
         let events = if *events > 0 { format!("{events} events") } else { "events".into() };
         text += &format!("{stream}: cannot verify {events}: {}\n", escape::line(reason));
     }

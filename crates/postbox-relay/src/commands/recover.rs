@@ -38,6 +38,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         return Ok(());
     };
 
+    // The plan is the explanation for the operator. `label` adds the source's name, if the configuration has named sources.
     for line in service.settings.label(stream, &plan).lines() {
         console::notice(line);
     }

@@ -126,12 +126,14 @@ async fn relay(service: &Service, args: &Args) -> Result<(), Failure> {
 
     if args.once {
         warn_of_implicit_sinks(shown, &console);
+        // `--timeout` has the same effect as a stop signal.
         let stop = async { drop(tokio::time::timeout(args.timeout.unwrap_or(Duration::MAX), stop).await) };
         return Box::pin(super::once::run(service, runner, &console, args.ignore_old_dead, stop)).await;
     }
 
     let counters = runner.counters();
     let monitors = runner.monitors(service);
+    // The demo's orders are fake, so its dashboard can show their payloads.
     let for_demo = args.demo.then(|| DashboardSection { payloads: true, ..DashboardSection::default() });
     let dashboard = Dashboard::start(settings, settings.dashboard.as_ref().or(for_demo.as_ref()), monitors.clone())?;
 
@@ -219,6 +221,8 @@ async fn create_tables(service: &Service, database: Database<'_>, console: &Cons
     Ok(())
 }
 
+/// Printing is expected with the default SQLite file. With a configured database, a forgotten sink would record real events
+/// as published.
 fn warn_of_implicit_sinks(settings: &Settings, console: &Console) {
     for (name, stream) in &settings.stream {
         let prints_by_default = stream.sink_is_implicit && stream.prints();

@@ -22,8 +22,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    // The repair logs warnings such as a lost grant, which the operator must see whatever `RUST_LOG` says.
     console::print_schema_warnings();
 
+    // `schemas` lists each source once, even if it has both an outbox and a queue.
     for_each_database(service, service.settings.schemas(), async |database| {
         let url = database.section.url();
         let notice =

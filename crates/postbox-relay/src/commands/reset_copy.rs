@@ -1,4 +1,6 @@
 //! `postbox reset-copy`: turns a copy of a database into a clean staging database.
+//!
+//! A copy inherits the original's unsent and queued events, which would otherwise be delivered and applied a second time.
 
 use super::confirm::Confirm;
 use crate::failure::Failure;
@@ -39,6 +41,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
     let Args { database, unverified, dry_run, why, confirm } = args;
     let request = ResetRequest { database, allows_unverified: unverified, who: identity::operator(), why };
+    // Planning changes nothing. It makes the refusals that the help lists, and counts what the copy has inherited.
     let plan = service.plan_reset(request).await?;
 
     let source = plan.database.section;
@@ -62,6 +65,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
 
 fn preview(inherited: &Inherited) -> Vec<String> {
     let Inherited { events, timers, streams, queued, positions, consumers, .. } = inherited;
+    // The names come from the database, so their control characters are escaped for the terminal.
     let names = |all: &[String]| if all.is_empty() { "none".into() } else { escape::line(&all.join(", ")) };
 
     vec![

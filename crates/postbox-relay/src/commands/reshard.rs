@@ -30,8 +30,10 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     } else {
         format!("stream {stream}: {before} shards before, {shards} now; its relays resume within seconds")
     };
+    // `label` adds the name of the stream's source, if the configuration has named sources.
     console::notice(&service.settings.label(stream, &result));
 
+    // A relay refuses a stream whose configured number of shards differs from the stored one.
     let configured = service.settings.stream.get(stream).and_then(|section| section.shards);
     if configured.is_some_and(|configured| configured != *shards) {
         console::notice(&format!(

@@ -36,6 +36,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         ),
     };
 
+    // `label` prefixes a message with the source's name if the configuration has named sources.
     let database = plan.database;
     args.confirm.ask(&database.label(&format!(
         "Stream {stream} has {about}{} events pending, which it will never deliver. Its progress will be deleted, and \

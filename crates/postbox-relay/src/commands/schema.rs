@@ -48,6 +48,7 @@ pub(crate) fn check(args: &Args) -> Result<(), Failure> {
         print(&found.iter().map(line).collect::<String>())?;
     }
     if !args.format.json {
+        // The comparison does not follow a `$ref` to another file, so a breaking change there would go unnoticed.
         for file in external_references(&new) {
             print(&format!("not read: {file}; compare it separately when it changes\n"))?;
         }
@@ -58,6 +59,7 @@ pub(crate) fn check(args: &Args) -> Result<(), Failure> {
         1 => "change is",
         _ => "changes are",
     };
+    // `unwell` exits with 3: the command ran, and found a problem. An unusable file exits with 2 instead.
     Err(Failure::unwell(format!("schema check: {} {subject} not compatible", found.len()))
         .remedy("use a new event type, or make the change in steps that both versions can read"))
 }

@@ -52,7 +52,7 @@ fn target(text: &str) -> Result<Target, String> {
             if micros > now {
                 return Err("the time is in the future; check its time zone, or use `end` to skip all messages".into());
             }
-            // The target is in milliseconds.
+            // The target is in milliseconds since 1970, and must not be negative.
             Ok(Target::Time(micros.max(0) / 1_000))
         }
     }
@@ -71,6 +71,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
 
     let plan = Box::pin(service.plan_seek(request)).await?;
     for line in &plan.preview {
+        // `label` adds the name of the consumer's source, if the configuration has named sources.
         console::notice(&service.settings.label(&consumer, line));
     }
     if dry_run {

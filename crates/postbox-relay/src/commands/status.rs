@@ -58,6 +58,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         return tenants::run(&service.settings, args.format).await;
     }
 
+    // `value` is `None` if no database answered. Errors come last, so that one failing database hides no other.
     let Partial { value, mut errors } = service.status().await;
     let consumers = service.consumers().await;
     errors.extend(consumers.errors);
@@ -120,8 +121,10 @@ const CONSUMER_COLUMNS: [&str; 13] = [
 const WORKER_COLUMNS: [&str; 7] = ["WORKER", "CONSUMER", "STATE", "HEARTBEAT", "RUNNING", "LONGEST", "EVENT"];
 
 fn worker_rows(consumer: &Consumer<'_>) -> Vec<Vec<String>> {
+    // The first version of the queue's schema has no heartbeats, and so no `work`.
     let Some(work) = &consumer.status.work else { return Vec::new() };
     let row = |worker: &WorkerStatus| {
+        // `work.running` is sorted with the longest-running handler first.
         let running = Vec::from_iter(work.running.iter().filter(|handler| handler.is_on(worker)));
         vec![
             worker.name.clone(),
@@ -138,6 +141,7 @@ fn worker_rows(consumer: &Consumer<'_>) -> Vec<Vec<String>> {
 
 fn consumer_row(consumer: &Consumer<'_>) -> Vec<String> {
     let status = &consumer.status;
+    // A consumer whose queue the relay fills needs no receiver, so "none" would be a false alarm.
     let receiver = status.receiver.as_deref().unwrap_or(if consumer.needs_receiver { "none" } else { "-" });
     let backlog = status.backlog.map_or("-".into(), |backlog| backlog.to_string());
     let counts =
@@ -180,6 +184,7 @@ fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
     let source = database.section;
 
     let error = status.last_error.as_ref().map(|error| format!("{name}: last error: {}\n", escape::line(error)));
+    // `stall` is the known reason why the shard makes no progress. It may be the last error, which is printed only once.
     let stall = stall
         .as_ref()
         .filter(|_| *stall != status.last_error)
@@ -192,6 +197,7 @@ fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
         )
     });
 
+    // A dead event gets a remark only once it is older than the retention, which does not remove it.
     let dead = status.oldest_dead.filter(|age| *age > source.retention).map(roughly).map(|age| {
         // A halted stream has no active relay, so `dead_retention` does not apply.
         let halts = database.stream(stream).is_some_and(|stream| stream.dead == DeadName::Halt);
@@ -215,6 +221,7 @@ fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
         .filter(|_| status.shard == 0)
         .map(|pause| format!("{stream}: {}\n", describe_pause(stream, pause)));
 
+    // This explains why a standby could not take over before the lease expires.
     let standby = shard.standby_waits().map(|cause| format!("{name}: {cause}\n"));
     let conflict = shard.destinations.conflict.as_ref();
     let conflict = conflict.map(|(conflict, hint)| escape::line(&format!("{stream}: {conflict}; hint: {hint}")) + "\n");

@@ -59,7 +59,8 @@ pub(crate) fn for_each(
     reach: Reach,
     command: impl Fn(&Settings) -> Result<ExitCode, Failure>,
 ) -> Result<ExitCode, Failure> {
-    // A deploy's migration has nothing to do, but a pause or an erasure must not seem to have worked.
+    // Without tenants, `migrate` and `relay --once` (`Each`) have nothing to do. But a command such as `pause` must not seem
+    // to have worked.
     if tenants.is_empty() {
         return if reach == Reach::Each { Ok(ExitCode::SUCCESS) } else { Err(Failure::failed("there is no tenant")) };
     }
@@ -82,6 +83,7 @@ pub(crate) fn for_each(
             print(&format!("{}\n", escape::line(&heading)))?;
         } else {
             console::notice(&heading);
+            // Notices are queued, so the command's output could otherwise overtake its heading.
             console::flush();
         }
 

@@ -59,7 +59,8 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     if has_consumers { report_errors(errors) } else { Ok(()) }
 }
 
-/// Moves the stacks out of the consumers' errors, into paragraphs of their own.
+/// Cuts each consumer's error down to its first line, for a table's cell. Returns the stack traces, to print after the
+/// table.
 pub(super) fn take_stacks(service: &Service, traces: &mut [Trace]) -> String {
     traces.iter_mut().map(|trace| take_stack(service, &trace.stream, &mut trace.error)).collect()
 }
@@ -70,6 +71,8 @@ fn stream_json((trace, sent): &(&Trace, Option<SentTo>)) -> Value {
     object
 }
 
+/// Says where a published event went, if that was recorded. If the stream has another destination now, `repair` has that
+/// destination and the command that sends it the events that it has missed.
 fn destination_line((trace, sent): &(&Trace, Option<SentTo>)) -> Option<String> {
     let SentTo { destination, repair } = sent.as_ref()?;
 
@@ -98,6 +101,7 @@ fn timeline(service: &Service, streams: &[Trace], consumers: &[Trace]) -> String
         vec![at.map_or("-", |at| at).to_owned(), step.into(), by.into(), error.unwrap_or_else(|| "-".into())]
     };
 
+    // The event was written once, so any stream can supply that time.
     let mut rows = Vec::from_iter(streams.first().map(|trace| row(Some(&trace.written_at), "written", "-", None)));
     for trace in streams {
         rows.push(row(trace.published_at.as_ref(), &trace.state, &format!("stream {}", trace.stream), Some(trace)));

@@ -60,6 +60,8 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<ExitCode, Fail
     let plan = Plan::new(&service.settings, stream, args.destination.as_deref(), args.timeout).await?;
     args.confirm.ask(&plan.description())?;
 
+    // Signals are caught only from here on, so Ctrl-C still ends the prompt. Now it interrupts the checks, and `run` removes
+    // the scratch objects before it returns.
     let mut signals = Signals::new()?;
     let (report, cleanup) = plan.run(signals.next(), &console::notice).await;
 

@@ -1,7 +1,7 @@
 //! What a configuration claims in the default schema of a MySQL server, which all of that server's databases share.
 //!
 //! A claim records which database uses the schema's outbox or a consumer's name, so that two services do not share
-//! either by accident.
+//! either by accident. It is unrelated to claiming events.
 
 use super::database::Database;
 use super::receive::ReceiveSettings;
@@ -15,6 +15,7 @@ impl Settings {
         // `tenant` is set in one tenant's settings, whose default schema also has the tenant's name. With `tenants`, the
         // database only lists the tenants, and has no schema.
         let is_default = location.schema == DEFAULT_SCHEMA || self.tenant.is_some();
+        // `chosen_schema` is set if the configuration has the key `schema`, even with the default name as its value.
         let is_unnamed = is_default && database.section.chosen_schema.is_none() && self.tenants.is_none();
         if !is_unnamed || !location.is_mysql() {
             return location;

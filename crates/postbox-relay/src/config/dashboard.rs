@@ -43,6 +43,7 @@ impl Default for DashboardSection {
 }
 
 impl DashboardSection {
+    /// Loading the configuration has already read `token_file` and `read_token_file` into these fields.
     pub(crate) fn has_token(&self) -> bool {
         self.token.is_some() || self.read_token.is_some()
     }
@@ -61,6 +62,7 @@ impl DashboardSection {
                 return Err(invalid(problem, generate));
             }
         }
+        // With equal tokens, those who may only read could also change things.
         if tokens[0].is_some() && tokens[0] == tokens[1] {
             return Err(invalid("dashboard.token and dashboard.read_token are the same", generate));
         }
@@ -70,6 +72,8 @@ impl DashboardSection {
             return Err(invalid(format!("dashboard.hosts has the entry {host:?}"), hint));
         }
 
+        // `hosts` has the names that browsers may use besides `localhost`. Such a name can lead to a loopback address
+        // through a proxy, so it counts as exposure too.
         let exposure = match self.listen {
             _ if self.has_token() => return Ok(()),
             Some(Listen::At(address)) if !address.ip().is_loopback() => format!("listens on {address}"),

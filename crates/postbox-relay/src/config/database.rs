@@ -63,6 +63,7 @@ impl Settings {
         let sections = std::iter::once(&mut self.source).chain(self.sources.values_mut());
 
         for (section, has_mongodb_url) in sections.zip(is_mongodb) {
+            // `Log` is postbox's own outbox, which a source is unless `type` says otherwise.
             let has_default_type = section.kind == SourceType::Log;
             let implies_mongodb = has_default_type && (has_mongodb_url || section.mongodb.is_some());
             if section.kind == SourceType::Mongodb || implies_mongodb {
@@ -98,6 +99,7 @@ impl Settings {
         only.receive.retain(|name, _| names.is_empty() || names.contains(name));
         let used = Vec::from_iter(only.receive.values().map(|consumer| consumer.source.clone()));
         only.sources.retain(|name, _| used.contains(&Some(name.clone())));
+        // Validation refuses a `[source]` that has a URL, but neither a stream nor a consumer.
         if !used.contains(&None) {
             only.source.url = None;
         }
@@ -121,7 +123,7 @@ impl Settings {
         Ok(only)
     }
 
-    /// What commands call `[source]`.
+    /// What commands call `[source]`: `default`, unless a `[sources.default]` has taken that name.
     fn default_name(&self) -> &'static str {
         if self.sources.contains_key("default") { "[source]" } else { "default" }
     }
@@ -203,14 +205,18 @@ impl<'a> Database<'a> {
             password: match (&source.password_file, &source.password) {
                 (Some(file), _) => Some(Password::File(file.clone())),
                 (None, Some(text)) => Some(Password::Text(text.expose_secret().to_owned())),
+                // With a password command or RDS IAM, a handle stands in for the password until a connection needs it.
                 (None, None) => source.login_handle(),
             },
             schema: source.schema.clone(),
         };
+
+        // All databases of a MySQL server share postbox's default schema. These claims record which database uses its
+        // outbox or a consumer's name, so that two services do not share either by accident.
         self.settings.with_claims(self, location)
     }
 
-    /// The options of the existing table that the source reads. `None` for postbox's own outbox.
+    /// The options of the existing table that the source polls. `None` for postbox's own outbox and for change logs.
     pub(super) fn table_options(self) -> Option<TableOptions> {
         let mut options = match self.section.kind {
             SourceType::Log | SourceType::Wal | SourceType::Dynamodb | SourceType::Mongodb => return None,
@@ -218,6 +224,8 @@ impl<'a> Database<'a> {
             SourceType::EventStore => self.section.event_store.as_ref()?.options(),
         };
 
+        // A preset's messages can differ by broker, and on RabbitMQ by whether the sink has an exchange of its own.
+        // So the source gets the sinks of its streams, such as `kafka` or `rabbitmq_exchange`.
         let sink = |name: &String| {
             let stream = self.stream(name)?;
             let has_exchange = stream.sink_options(name).is_ok_and(|options| options.has_exchange());
@@ -227,7 +235,7 @@ impl<'a> Database<'a> {
         Some(options)
     }
 
-    /// The existing table that the source reads. `None` for postbox's own outbox.
+    /// The existing table that the source reads, by polling or from the WAL. `None` for any other source.
     pub(crate) fn table(self) -> Result<Option<Table>, SourceError> {
         if let Some(wal) = &self.section.wal {
             return Table::wal(&self.location(), wal.wal_options(), self.section.retention).map(Some);
@@ -268,6 +276,7 @@ impl<'a> Database<'a> {
         } else if let Some(table) = self.table()? {
             Ok(Box::new(table))
         } else {
+            // Unlike `retention`, `chosen_retention` is `None` if the key is not set. A migration then shortens nothing.
             let SourceSettings { chosen_retention: retention, poll_interval, .. } = *self.section;
             Ok(Box::new(OwnOutbox { location: self.location(), retention, poll_interval }))
         }

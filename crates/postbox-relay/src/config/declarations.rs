@@ -16,6 +16,7 @@ use serde_json::{Value, json};
 impl Settings {
     /// Whether the stream `main` reads postbox's own outbox, in a database that can have a queue.
     pub(crate) fn has_outbox_beside_queue(&self) -> bool {
+        // With tenants, the outboxes are in the tenants' own databases or schemas, so `[source]` does not decide this.
         let database = self.source_database();
         let can_have_queue = self.tenants.is_some() || database.open_queue().is_ok();
 
@@ -31,6 +32,7 @@ impl Settings {
     pub(crate) fn feeds_subscribers(&self) -> bool {
         let Some(main) = self.stream.get(MAIN_STREAM) else { return false };
 
+        // Each of these suggests a broker. An unused sink table is, for example, `[stream.main.kafka]` without `sink`.
         let is_plain =
             main.dead_topic.is_none() && main.registry.is_none() && main.unused_sink_table(MAIN_STREAM).is_none();
         let has_consumer_table = self.receive.values().any(|consumer| consumer.provenance == Provenance::File);
@@ -45,6 +47,7 @@ impl Settings {
 
     /// Whether a relay without a file would deliver this stream to the same consumers.
     pub(crate) fn needs_no_file(&self, stream: &str) -> bool {
+        // Such a relay knows only the default database, which is that of a consumer without the key `source`.
         let is_local = self.consumers_fed_by(stream).all(|(_, consumer)| consumer.source.is_none());
         stream == MAIN_STREAM && self.fills_queues(stream) && is_local && self.has_outbox_beside_queue()
     }
@@ -52,6 +55,7 @@ impl Settings {
     /// The queue in the stream's own database, which lists its consumers. `None` if that database cannot have one.
     pub(crate) fn queue_beside(&self, stream: &str) -> Option<Database<'_>> {
         let database = self.database_of(self.stream.get(stream)?);
+        // The products without SQL are MongoDB and DynamoDB.
         let is_possible = database.product_without_sql().is_none() && database.open_queue().is_ok();
 
         is_possible.then(|| database.queue())
@@ -68,8 +72,8 @@ impl Settings {
         queues
     }
 
-    /// The settings with further consumers. A stream without a sink then never prints. Its sink stays implicit, so the
-    /// source still refuses the stream if it has delivered to a broker before.
+    /// The settings with further consumers. A stream that feeds subscribers gets the queue sink in place of the default,
+    /// stdout. Its sink stays implicit, so the source still refuses the stream if it has delivered to a broker before.
     pub(crate) fn with_consumers(&self, consumers: impl IntoIterator<Item = (String, ReceiveSettings)>) -> Settings {
         let mut settings = self.clone();
         for (name, consumer) in consumers {
@@ -90,6 +94,7 @@ impl Settings {
             if consumer.is_fed_by_streams() {
                 self.fills_queues(name) && consumer.takes_from(name)
             } else {
+                // `origin` is the broker's type, such as `kafka`. Addresses and topics are not compared.
                 self.stream[*name].sink.name() == consumer.origin()
             }
         };
@@ -122,10 +127,13 @@ impl Settings {
         let reaching = self.streams_reaching(consumer);
         let mut routes = reaching.iter().flat_map(|stream| &self.stream[*stream].routes);
         // Missed events can later be taken from the outbox only if the consumer knows each event by the outbox's id.
+        // With the other envelopes, which are CloudEvents, a receiver may derive a new id. If no stream reaches the
+        // consumer, its producer is unknown.
         let has_plain_ids = routes.all(|rule| matches!(rule.envelope, Envelope::Plain | Envelope::Debezium));
         let broker_keeps_ids = has_plain_ids && !reaching.is_empty();
         let keeps_ids = consumer.is_fed_by_streams() || broker_keeps_ids;
 
+        // A declaration describes only the streams of the database that stores it.
         let local = reaching.iter().filter(|stream| self.stream[**stream].source == consumer.source);
         let options = Options {
             streams: local.clone().map(ToString::to_string).collect(),

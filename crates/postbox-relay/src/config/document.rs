@@ -3,6 +3,9 @@
 //!
 //! Only the target type knows which values are enumerations or numbers. So a value that the type refuses is corrected,
 //! if its meaning is clear, and the document is read again. That gives every key the same tolerance in one place.
+//!
+//! A value from a variable gets an artificial span beyond the end of the file's text. Comparing a span with `text.len()`
+//! therefore shows where its value came from.
 
 use super::error::{ConfigError, SEE_DEFAULTS, invalid, suggest};
 use super::overlay::{Origin, Variables};
@@ -70,6 +73,7 @@ impl Document {
             Wanted::List => *value.get_mut() = DeValue::Array([value.clone()].into_iter().collect()),
             Wanted::Scalar => {
                 let text = self.text[value.span()].trim_matches(['"', '\'']).trim();
+                // `choice::find` tolerates other spellings, such as `True`, which TOML would refuse.
                 let text = choice::find(text, &["true", "false"]).unwrap_or(text);
                 let parsed = DeValue::parse(text).map(Spanned::into_inner);
                 if let Ok(scalar @ (DeValue::Integer(_) | DeValue::Float(_) | DeValue::Boolean(_))) = parsed {
@@ -79,7 +83,8 @@ impl Document {
         }
     }
 
-    /// Records a correction for the value that caused the error. Returns false if no further correction applies.
+    /// Records a correction for the value that caused the error. Returns false if no further correction applies. No
+    /// correction is tried twice, so the loop in `parse` ends.
     fn correct(&mut self, error: &Error) -> bool {
         let Some(span) = error.span() else { return false };
 
@@ -99,6 +104,7 @@ impl Document {
 
     /// A warning for each value in the file that looks like a reference to an environment variable.
     pub(super) fn unexpanded_variables(&self) -> Vec<String> {
+        // `parse` reports a syntax error. The variables are applied so that an overridden value causes no warning.
         let Ok(mut table) = DeTable::parse(&self.text) else { return Vec::new() };
         self.variables.apply(table.get_mut(), self.text.len());
 

@@ -42,6 +42,7 @@ impl DynamodbSection {
             return Err(invalid(format!("{key}.{name} does not apply to a DynamoDB source"), "remove the key"));
         }
 
+        // The limits on length and characters are DynamoDB's own rules for table names.
         let state_table = self.state_table.as_deref().unwrap_or("postbox_state");
         for (name, table) in [("table", &*self.table), ("state_table", state_table)] {
             if !(3..=255).contains(&table.len()) || !is_name(table, "_-.") {
@@ -64,13 +65,14 @@ impl DynamodbSection {
             }
         }
 
+        // Each poll is a billed request. An unset interval only has to pass here: its default is in `DynamodbOptions`.
         let shortest = Duration::from_millis(10);
         let longest = Duration::from_secs(60);
         let interval = self.poll_interval.unwrap_or(shortest);
         Ok(check_range(&format!("{key}.dynamodb.poll_interval"), interval, shortest..=longest, show_duration)?)
     }
 
-    /// Equal for two sections that name the same outbox.
+    /// Equal for two sections that name the same outbox. The profile counts, because it can select another AWS account.
     pub(super) fn identity(&self) -> impl PartialEq {
         (&self.table, &self.region, &self.profile, &self.endpoint)
     }

@@ -41,15 +41,18 @@ impl Settings {
             warn(warning);
         }
 
+        // `Settings` fills in defaults, so only the plain table shows which keys the user has set.
         let mut settings: Settings = document.parse()?;
         let given: toml::Table = document.parse()?;
         require_sinks(&given)?;
 
+        // Without a `sink` key, `main` feeds the database's subscribers, and only falls back to stdout.
         let sink = given.get("stream").and_then(|streams| streams.get("main")?.get("sink"));
         if let Some(main) = settings.stream.get_mut("main") {
             main.sink_is_implicit = sink.is_none();
         }
 
+        // `None` stands for the unnamed `[source]`, as opposed to `[sources.NAME]`. DynamoDB has no database URL.
         let needs_url = settings.is_used(None) && settings.source.dynamodb.is_none();
         let has_url = settings.source.url.is_some() || settings.source.url_file.is_some();
         if needs_url && !has_url {
@@ -57,6 +60,7 @@ impl Settings {
         }
 
         read_secrets(&mut settings)?;
+        // A MongoDB URL implies the source's type. The URL may come from a secret file, so this step follows those.
         settings.select_mongodb_by_url();
         settings.validate()?;
         Ok(settings)
@@ -70,6 +74,7 @@ pub(crate) fn log_format(file: Option<&Path>, environment: &BTreeMap<String, Str
         log: LogSection,
     }
 
+    // If the file is unreadable or invalid, a variable can still choose the format of that error.
     let only_variables = || Document::new(String::new(), FILE.into(), environment).parse();
     let found =
         find(file, environment).and_then(|mut document| document.parse::<OnlyLog>()).or_else(|_| only_variables());

@@ -24,12 +24,13 @@ const LIFETIME_DEFAULT: Duration = Duration::from_secs(300);
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Iam {
     Aws,
-    /// A variable cannot remove a key, so it overrides the file with this value.
+    /// An environment variable cannot remove a key, so it overrides the file with this value.
     Off,
 }
 
 impl SourceSettings {
-    /// The handle that stands in for the password. Sources with the same keys share one cache of passwords.
+    /// A random text that stands in for the password, because the released types carry one only as text or as a path. The
+    /// code that connects finds the login method by it. Sources with the same keys share one cache of passwords.
     pub(super) fn login_handle(&self) -> Option<Password> {
         self.login_method().map(|method| Password::Text(Login::register(method)))
     }
@@ -83,6 +84,7 @@ pub(super) fn validate(database: Database<'_>) -> Result<(), ConfigError> {
 }
 
 fn check_dependent_keys(table: &str, source: &SourceSettings) -> Result<(), ConfigError> {
+    // An empty list and `iam = "off"` count as set, so that an override leaves the file's dependent keys valid.
     let has_command = source.password_command.is_some();
     let keys = [
         ("password_command_timeout", source.password_command_timeout.is_some(), "password_command", has_command),
@@ -100,6 +102,7 @@ fn check_dependent_keys(table: &str, source: &SourceSettings) -> Result<(), Conf
 
 fn unsupported_product(database: Database<'_>) -> Option<&'static str> {
     let location = database.location();
+    // `product_without_sql` looks only for a `dynamodb` or `mongodb` table, so the URL is checked as well.
     let mongodb = location.is_mongodb().then_some("MongoDB");
     database.product_without_sql().or(mongodb).or_else(|| location.sqlite_path().map(|_| "SQLite"))
 }

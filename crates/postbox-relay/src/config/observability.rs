@@ -82,6 +82,7 @@ impl NotifySection {
         let range = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
         check_range("notify.lag_max", self.lag_max, range, units::show_duration)?;
 
+        // Loading the configuration has already read `pagerduty_key_file` into `pagerduty_key`.
         if self.slack_webhook.is_none() && self.pagerduty_key.is_none() {
             return Err(invalid("[notify] has no recipient", "set notify.slack_webhook or notify.pagerduty_key"));
         }

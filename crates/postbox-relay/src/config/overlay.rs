@@ -48,6 +48,9 @@ impl Variables {
     }
 
     /// Marks the variable at this span as typed. Returns false if it already was, or if the span is in the file.
+    ///
+    /// A variable's text does not reveal its type: `123` may be a password. The loader tries a string, and calls this
+    /// if the key refuses one. It tries again only if the result is true.
     pub(super) fn retype(&mut self, span: &Range<usize>, file_bytes: usize) -> bool {
         let variable = span.start.checked_sub(file_bytes + 1).and_then(|n| self.0.get_mut(n));
         variable.is_some_and(|variable| !std::mem::replace(&mut variable.typed, true))
@@ -65,6 +68,7 @@ impl Variables {
                 current = sub_table(current, section, &span);
             }
 
+            // Inserting alone would keep the old key, whose span points into the file.
             current.remove(key.as_str());
             current.insert(name(key, &span), Spanned::new(span.clone(), variable.value(&span)));
         }
@@ -73,10 +77,12 @@ impl Variables {
 
 impl Variable {
     fn value(&self, span: &Range<usize>) -> DeValue<'_> {
+        // TOML's booleans are lowercase, but a variable may also say `True` or `TRUE`.
         let text = choice::find(&self.value, &["true", "false"]).unwrap_or(&self.value);
         let typed = self.typed.then(|| DeValue::parse(text).ok()).flatten();
         match typed {
             Some(value) => with_span(value.into_inner(), span),
+            // Invalid TOML stays a string too, so that the key's own error names the expected type.
             None => DeValue::String(self.value.as_str().into()),
         }
     }
@@ -99,7 +105,7 @@ fn sub_table<'t, 'a>(table: &'t mut DeTable<'a>, section: &str, span: &Range<usi
     }
 }
 
-/// Assigns one span to a value and all its children.
+/// Assigns one span to a value and all its children. Their offsets in the variable would pass for offsets in the file.
 fn with_span<'a>(value: DeValue<'a>, span: &Range<usize>) -> DeValue<'a> {
     let respan = |value: Spanned<DeValue<'a>>| Spanned::new(span.clone(), with_span(value.into_inner(), span));
     match value {

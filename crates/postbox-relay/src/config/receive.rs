@@ -26,6 +26,8 @@ use std::time::Duration;
 const NAME_BYTES_MAX: usize = 100;
 
 /// `[receive.NAME]`. `receive.toml` describes the keys.
+///
+/// The policy's keys are optional, because a declaration stores only those that are set. `policy` supplies the defaults.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(remote = "Self", default)]
 pub(crate) struct ReceiveSettings {
@@ -54,6 +56,7 @@ pub(crate) struct ReceiveSettings {
     retry: Retry,
     pub(crate) fields: Fields,
     pub(crate) registry: Option<RegistryOptions>,
+    /// The tables that are named after a broker, such as `[receive.NAME.kafka]`. `Splitter` diverts them here.
     #[serde(skip)]
     tables: SinkTables,
     #[serde(skip)]
@@ -119,6 +122,7 @@ enum Dead {
     Skip,
 }
 
+/// Whether a consumer applies a stream's dead letters under ids of their own, or ignores them.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DeadLetters {
@@ -126,6 +130,7 @@ pub(crate) enum DeadLetters {
     Ignore,
 }
 
+/// Whether a handler may commit its transaction itself.
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
 #[serde(rename_all = "lowercase")]
 enum HandlerCommit {
@@ -290,6 +295,7 @@ impl Settings {
 
 /// Whether an entry of `topics` selects a topic.
 pub(crate) fn topic_matches(pattern: &str, topic: &str) -> bool {
+    // `>` is a NATS wildcard. `ErrorMatch` is used only for its patterns, in which `*` matches any text.
     pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic)
 }
 
@@ -314,6 +320,7 @@ impl ReceiveSettings {
             provenance: Provenance::Database,
             ..ReceiveSettings::subscriber(None)
         };
+        // The remaining keys come from a configuration file's declaration, if there is one.
         let Some(file) = consumer.file() else { return Ok(settings) };
 
         let unreadable = |error| {
@@ -324,7 +331,7 @@ impl ReceiveSettings {
         let RelayKeys { order, events_max, event_bytes_max, fields } =
             RelayKeys::deserialize(&file.relay).map_err(unreadable)?;
 
-        // A broker's fields describe that broker's messages.
+        // Fields that were declared for a broker describe its messages, and not those of a stream.
         let fields = if file.broker.is_none() { fields } else { Fields::default() };
         Ok(ReceiveSettings { order, events_max, event_bytes_max, fields, ..settings })
     }
@@ -368,7 +375,8 @@ impl ReceiveSettings {
         self.streams.as_ref().is_none_or(|streams| streams.iter().any(|name| name == stream))
     }
 
-    /// Whether an event that a route sends to this topic reaches the consumer. A queue's bindings are not known.
+    /// Whether an event that a route sends to this topic can reach the consumer. The bindings of a broker's queue are not
+    /// known, so it may get any topic.
     pub(crate) fn may_receive(&self, topic: &str) -> bool {
         self.topics.is_empty() || !self.reads_groups() || self.topic_for(topic).is_some()
     }
@@ -394,6 +402,8 @@ impl ReceiveSettings {
             event_types: self.event_types.clone(),
             recognition: self.recognition,
             id_field: self.fields.event_id.as_ref().map(Field::to_string).unwrap_or_default(),
+            // Callers that have read the database's list of consumers replace these two. A file's consumer must be
+            // registered only if the queue is too old for declarations.
             must_register: self.provenance == Provenance::File,
             guard: None,
         }
@@ -419,6 +429,7 @@ impl ReceiveSettings {
         let key = |key: &str| format!("receive.{name}.{key}");
 
         check_name("the name of a consumer", name)?;
+        // Admin commands report a consumer's events under its name as if it were a stream, so the names must differ.
         if name.len() > NAME_BYTES_MAX || settings.stream.contains_key(name) {
             let hint = format!("use a name of at most {NAME_BYTES_MAX} bytes that no stream has");
             return Err(invalid(format!("{name} cannot be the name of a consumer"), hint));
@@ -484,6 +495,7 @@ impl ReceiveSettings {
 
         let group_and_broker = |consumer: &ReceiveSettings, name: &str| {
             let group = consumer.reads_groups().then(|| consumer.group.as_deref().unwrap_or(name).to_owned());
+            // Two consumers count as using the same broker if their connection tables print alike.
             (group, format!("{:?}", consumer.tables))
         };
 

@@ -38,11 +38,13 @@ pub(crate) fn entries() -> Vec<Entry> {
             continue;
         }
 
+        // A table or key that is commented out counts as an entry too.
         let line = line.strip_prefix("# ").unwrap_or(line);
         let description = std::mem::take(&mut description).join(" ");
         if let Some(name) = line.strip_prefix('[') {
             table = name.trim_end_matches(']');
         }
+        // A description that is followed by a blank line belongs to no entry.
         if !line.is_empty() && !description.is_empty() {
             entries.push(Entry { table, setting: line.split_once(" = "), description });
         }

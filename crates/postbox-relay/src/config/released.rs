@@ -106,6 +106,7 @@ pub struct StreamSection {
     pub concurrency: Option<usize>,
     /// The most events per second. `None`: no limit.
     pub rate_max: Option<f64>,
+    // These private fields only carry their values through a conversion from `StreamSettings` and back.
     consumer_groups: Vec<String>,
     registry: Option<postbox_sinks::internal::schemas::RegistryOptions>,
     sink_is_implicit: bool,
@@ -186,12 +187,14 @@ impl TryFrom<Settings> for Config {
     }
 }
 
+// The listed fields are copied unchanged in both directions. `SourceType::Log` is postbox's own outbox.
 macro_rules! convert_source {
     ($($field:ident)*) => {
         impl From<SourceSection> for SourceSettings {
             fn from(section: SourceSection) -> SourceSettings {
-                // These fields cannot be unset. Each is read in the way that neither refuses a program nor deletes
-                // events.
+                // A `chosen_` field is `Some` if the user has set the key, which `SourceSection` cannot tell. The schema
+                // counts as set, because on MySQL only a named schema may be shared. The default retention counts as
+                // unset, so that it cannot shorten a period that the database stores.
                 let chosen_schema = Some(section.schema.clone());
                 let chosen_retention = Some(section.retention).filter(|retention| *retention != DEFAULT_RETENTION);
 
@@ -209,6 +212,7 @@ macro_rules! convert_source {
             type Error = ConfigError;
 
             fn try_from(settings: SourceSettings) -> Result<SourceSection, ConfigError> {
+                // `resolved` copies the chosen values into `schema` and `retention`.
                 match settings.resolved() {
                     SourceSettings {
                         chosen_schema: _, chosen_retention: _,

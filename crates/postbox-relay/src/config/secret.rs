@@ -95,6 +95,7 @@ pub(super) fn mask_url(url: &str) -> String {
 fn password_key(text: &str) -> Option<usize> {
     let lower = text.to_ascii_lowercase();
     let starts_parameter = |at: &usize| *at == 0 || lower[..*at].ends_with(['?', '&', ' ']);
+    // The search omits the `=`, because a keyword string may have spaces before it.
     let usual = lower.match_indices("password").map(|(at, _)| at).find(starts_parameter);
 
     // The passwords of key files: libpq's `sslpassword`, and MongoDB's `tlsCertificateKeyFilePassword`.
@@ -115,6 +116,7 @@ mod tests {
             ("postgres://u@h/db", "postgres://u@h/db"),
             ("postgres://u:mypassword@h/db", "postgres://u:***@h/db"),
             ("postgres://h/db?user=u&password=p@x", "postgres://h/db?user=u&password=***"),
+            // The port is masked too, because this could be the user `h` with the password `1/db?password=p`.
             ("postgres://h:1/db?password=p@x", "postgres://h:***password=***"),
             ("host=h password='p@ss:/%word' user=u", "host=h password=***"),
             (

@@ -1,5 +1,6 @@
-//! The small tables that `Settings` shares with the released `Config`. Their fields are public and therefore frozen.
-//! To add a key, first give `Settings` a private copy of the table, as it has for `[source]`.
+//! The small tables that `Settings`, the internal configuration, shares with `Config`, the released API for embedding.
+//! Their fields are public, so a new one would break users' struct literals. To add a key, first give `Settings` a private
+//! copy of the table, as it has for `[source]`.
 //!
 //! The lease is the time-limited lock that a relay holds while it delivers. A dead event has failed permanently.
 
@@ -63,6 +64,7 @@ impl From<DeadName> for DeadPolicy {
     fn from(name: DeadName) -> DeadPolicy {
         match name {
             DeadName::Skip => DeadPolicy::Skip,
+            // The policy covers only the event's aggregate. The separate option `halts` stops the rest of the stream.
             DeadName::Block | DeadName::Halt => DeadPolicy::Block,
         }
     }

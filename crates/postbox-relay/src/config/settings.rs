@@ -72,7 +72,8 @@ struct Tables {
     receive: BTreeMap<String, ReceiveSettings>,
 }
 
-/// The default stream exists only in a configuration without consumers, whose database may have no outbox.
+/// Adds the default stream `main` if the configuration has neither streams nor consumers. With consumers, it is left out,
+/// because a consumer's database may have no outbox.
 impl From<Tables> for Settings {
     fn from(tables: Tables) -> Settings {
         let Tables {
@@ -135,7 +136,8 @@ pub(crate) struct SourceSettings {
     pub(crate) password_lifetime: Option<Duration>,
     pub(crate) iam: Option<Iam>,
     pub(crate) iam_region: Option<String>,
-    /// The keys `schema` and `retention`, if they are set. For an unset key, what another service has stored applies.
+    /// The keys `schema` and `retention`, if they are set. An unset key differs from its default: on MySQL, only a named
+    /// schema may be shared, and only a set retention may shorten the period that the database stores.
     #[serde(rename = "schema")]
     pub(crate) chosen_schema: Option<String>,
     #[serde(rename = "retention", deserialize_with = "units::some_duration")]
@@ -151,6 +153,7 @@ pub(crate) struct SourceSettings {
     pub(crate) dead_retention: Option<Duration>,
     #[serde(deserialize_with = "units::some_duration")]
     pub(crate) poll_interval: Option<Duration>,
+    /// The default, `Log`, is postbox's own outbox.
     #[serde(rename = "type")]
     pub(crate) kind: SourceType,
     pub(crate) table: Option<TableSection>,
@@ -210,6 +213,7 @@ impl SourceSettings {
         of_table.or(self.event_store.as_mut().map(|store| &mut store.name))
     }
 
+    /// A DynamoDB source has no URL, so the label `dynamodb:TABLE` stands in for one in messages.
     pub(crate) fn url(&self) -> DatabaseUrl {
         match &self.dynamodb {
             Some(dynamodb) => dynamodb.label().as_str().into(),

@@ -36,11 +36,12 @@ pub(crate) fn effective_toml(
     file: Option<&Path>,
     environment: &BTreeMap<String, String>,
 ) -> Result<String, ConfigError> {
+    // These are the values from the file and the environment, without defaults.
     let given = overlaid(file, environment)?;
     let mut config = defaults_for(&given);
     merge(&mut config, given);
 
-    // `[source]` has no effect if no stream or consumer uses it.
+    // `[source]` has no effect if every stream and consumer names one of `[sources]` with its key `source`.
     let users = ["stream", "receive"].into_iter().filter_map(|name| config.get(name)?.as_table());
     if users.flat_map(Table::values).all(|user| user.get("source").is_some()) {
         config.remove("source");
@@ -87,6 +88,7 @@ fn defaults_for(given: &Table) -> Table {
         defaults.insert("sources".into(), Value::Table(sources.collect()));
     }
 
+    // A configuration with only consumers runs no default stream.
     if given.contains_key("receive") && !given.contains_key("stream") {
         defaults.remove("stream");
     }
@@ -136,7 +138,10 @@ fn mask_value(path: &[&str], value: &mut Value) {
 fn masked(path: &[&str], text: &str) -> String {
     let is_url = |key: &str| key.ends_with("url") || key == "proxy" || text.contains("://");
     match path {
+        // This is a file's path, even if the header's name ends like a secret key.
         ["stream", _, _, .., "header_files", _] => text.into(),
+        // A free-form table can be nested, as an endpoint's `headers` are. Its keys can be too, as Kafka's dotted options
+        // are.
         ["stream" | "receive", _, _, .., table, _] if FREE_FORM.contains(table) => "***".into(),
         ["stream" | "receive", _, _, table, ..] if FREE_FORM.contains(table) => "***".into(),
         ["otlp", "url"] | ["otlp", "headers", _] => "***".into(),
@@ -182,6 +187,7 @@ mod tests {
             ("stream.main.routes.topic", "https://TOKEN@host?TOKEN", "https://***@host/***"),
             ("stream.main.rabbitmq.routing_key", "orders", "orders"),
             ("stream.main.rabbitmq.password_file", "/run/password", "/run/password"),
+            // A stream that is named `options` is not a free-form table.
             ("stream.options.sink", "kafka", "kafka"),
             ("source.url", "postgres://user:TOKEN@host/db", "postgres://user:***@host/db"),
             ("sources.billing.url", "sqlite:billing.db", "sqlite:billing.db"),

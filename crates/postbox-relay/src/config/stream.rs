@@ -25,10 +25,12 @@ const EVENT_BYTES_MAX: usize = 16 << 20;
 pub(crate) struct StreamSettings {
     pub(crate) source: Option<String>,
     pub(crate) sink: SinkType,
+    /// What a dead event holds up: nothing, its aggregate or the whole stream.
     pub(crate) dead: DeadName,
     pub(crate) dead_topic: Option<String>,
     pub(crate) dead_webhook: Option<Secret>,
     pub(crate) routes: Vec<Rule>,
+    /// How far back a new stream starts. `None` stands for `oldest`, and zero for `now`.
     #[serde(deserialize_with = "units::beginning")]
     pub(crate) begin: Option<Duration>,
     pub(crate) shards: Option<u16>,
@@ -43,6 +45,7 @@ pub(crate) struct StreamSettings {
     /// The loaded configuration has no `sink` key, so the stream feeds subscribers, or falls back to stdout.
     #[serde(skip)]
     pub(crate) sink_is_implicit: bool,
+    /// The tables that are named after a sink, such as `[stream.NAME.kafka]`.
     #[serde(skip)]
     pub(super) sink_tables: SinkTables,
 }
@@ -76,6 +79,7 @@ impl<'de> Deserialize<'de> for StreamSettings {
     }
 }
 
+/// Lets `Splitter` divert each key that names a sink into `sink_tables`, so that the struct needs no field per sink.
 struct StreamVisitor;
 
 impl<'de> Visitor<'de> for StreamVisitor {

@@ -60,6 +60,7 @@ macro_rules! section {
         #[derive(Clone, Debug, Deserialize)]
         #[serde(deny_unknown_fields)]
         pub(crate) struct $section {
+            // The name may be absent, because a WAL source with `message_prefix` needs no table.
             #[serde(default, rename = $name)]
             pub(super) name: String,
             $($(#[$attribute])* $key: $type,)*
@@ -99,6 +100,7 @@ section!(TableSection "name" {
 section!(EventStoreSection "name" {
     preset: Option<String>,
     filter: Option<String>,
+    // An event store's position also identifies its row, so it fills `key` of `TableOptions`.
     #[serde(rename = "position")]
     key: Option<String>,
     sequence: Option<String>,
@@ -106,6 +108,7 @@ section!(EventStoreSection "name" {
     poll_interval: Option<Duration>
 });
 
+// `options` copies the keys in the braces into `TableOptions`. `wal_options` copies those after them into `WalOptions`.
 section!(WalSection "table" {
     order: Option<String>,
     pending: Option<String>

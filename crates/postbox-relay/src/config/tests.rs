@@ -20,7 +20,8 @@ fn tables() -> impl Iterator<Item = &'static str> {
     headers.map(|entry| entry.table).filter(|table| sink_of(table).is_none_or(SinkType::is_built))
 }
 
-/// A table with the chosen keys of the default file uncommented.
+/// A table with the chosen keys of the default file uncommented. `choose` gets each key and its description. The table of
+/// a sink or a source type is preceded by the key that selects it.
 fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
     let lines = entries().into_iter().filter_map(|Entry { table: name, setting, description }| {
         let (key, value) = setting?;
@@ -36,7 +37,9 @@ fn table_with(table: &str, choose: impl Fn(&str, &str) -> bool) -> String {
     format!("{}[{table}]\n{}", sink.or(kind).unwrap_or_default(), lines.collect::<String>())
 }
 
-/// A build without a sink ignores its table, which would count as hidden here.
+/// A value that `Debug` hides is a secret, so `effective_toml`, the text of `postbox config print`, must hide it too.
+///
+/// The test needs all sinks: a build without a sink ignores its table, whose values would then count as hidden.
 #[cfg(all(feature = "kafka", feature = "webhook"))]
 #[cfg(feature = "full")]
 #[test]
@@ -46,6 +49,7 @@ fn values_hidden_from_debug_are_not_printed() {
         for key in known_keys(table) {
             let required = table_with(table, |other, description| description.starts_with("Required.") && other != key);
             let text = format!("{required}{key} = \"canary\"\n");
+            // Keys that do not take arbitrary text, such as durations, are skipped.
             let Ok(config) = read(&text, &[]) else { continue };
             let file = tempfile::NamedTempFile::new().unwrap();
             std::fs::write(file.path(), &text).unwrap();
@@ -60,6 +64,7 @@ fn values_hidden_from_debug_are_not_printed() {
         }
     }
 
+    // The loop must not pass merely because it skipped every secret.
     assert!(hidden >= 5, "{hidden}");
 }
 
@@ -126,15 +131,18 @@ fn the_effective_config_is_printed_without_secrets() {
     let again = format!("{:?}", read(&printed, &[]).unwrap());
     assert_eq!(again, format!("{:?}", Settings::load(Some(file.path()), &environment).map(as_printed).unwrap()));
     assert!(printed.contains("[stream.orders]") && !printed.contains("[stream.main"), "{printed}");
+    // This is the end of the password and its closing quote. A bare `word` would also match the key's name.
     assert!(!printed.contains("word\""), "{printed}");
 }
 
+/// The printed file spells out the default URL, schema and retention, so they count as set when it is read again.
 fn as_printed(mut config: Settings) -> Settings {
     config.source.url = Some(config.source.url());
     make_defaults_explicit(&mut config.source);
     config
 }
 
+/// The `chosen_` fields hold what the file sets, while `schema` and `retention` hold the values in effect.
 fn make_defaults_explicit(source: &mut super::settings::SourceSettings) {
     source.chosen_schema = Some(source.schema.clone());
     source.chosen_retention = Some(source.retention);
@@ -144,6 +152,7 @@ fn make_defaults_explicit(source: &mut super::settings::SourceSettings) {
 fn the_sinks_tables_equal_the_codes_defaults() {
     for table in tables() {
         let parsed = |text: String| format!("{:#?}", read(&text, &[]).unwrap());
+        // Setting every key to its documented default must give the same result as setting only the required keys.
         let documented = table_with(table, |_, description| !description.contains("Default: "));
         assert_eq!(
             parsed(documented),
@@ -162,6 +171,7 @@ fn the_released_config_converts_without_loss() {
         let is_released = |key: &str| table != "source" || !only_in_settings.iter().any(|new| key.starts_with(new));
         let text = table_with(table, |key, _| is_released(key));
 
+        // `Config` has no fields for these tables, so the conversion must fail instead of dropping them.
         let is_new = ["source.", "receive."].iter().any(|prefix| table.starts_with(prefix));
         if is_new || ["dashboard", "log", "otlp", "notify", "tenants"].contains(&table) {
             assert!(Config::try_from(read(&text, &[]).unwrap()).unwrap_err().remedy.contains("Settings"));
@@ -192,6 +202,7 @@ fn sink_tables_keep_positions_and_typed_variables() {
     let error = refused(&format!("{text}usr = \"a\"\n"), &[]);
     assert!(error.starts_with("postbox.toml:3: unknown key `usr` | did you mean `user`?"), "{error}");
 
+    // The variable's text must be read as a number. A stream's default size limit rises to that of its sink.
     let settings = read(text, &[("POSTBOX__STREAM__MAIN__KAFKA__MESSAGE_BYTES_MAX", "50000000")]).unwrap();
     assert_eq!(settings.stream["main"].event_bytes_limit(), 50_000_000);
 }
@@ -377,6 +388,7 @@ fn named_sources_are_validated() {
         (format!("{both}[sources.biling]\nurl = \"sqlite:b.db\"\n"), &["stream.b.source", "did you mean `biling`?"]),
         (format!("{both}[sources.billing]\n"), &["sources.billing has no url"]),
         (
+            // `[source]` has no URL here, and its default names the same file.
             format!("{both}[sources.billing]\nurl = \"sqlite:./postbox.db\"\n"),
             &["source and sources.billing are the same"],
         ),
@@ -394,7 +406,7 @@ fn named_sources_are_validated() {
         assert!(words.iter().all(|word| message.contains(word)), "{message}");
     }
 
-    // A source without streams loads, but the relay refuses it.
+    // A source without streams loads, because `postbox retire` needs it. Only the relay refuses it.
     let unread =
         Settings::refuse_unread_sources(&load("[sources.billing]\nurl = \"sqlite:b.db\"\n", &[]).unwrap()).unwrap_err();
     assert!(

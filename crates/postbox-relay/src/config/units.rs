@@ -7,7 +7,7 @@ use serde::de::IntoDeserializer;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 
-/// Where a stream begins: "oldest", "now", or an age.
+/// Where a stream begins: "oldest", "now", or an age. Returns the age of the oldest event to send, or `None` for no limit.
 ///
 /// # Errors
 /// The text is none of these.
@@ -48,6 +48,7 @@ pub(crate) fn some_rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<f64
         Text(String),
     }
 
+    // Serde's error would only say that no variant of `Rate` matches, so `EXPECTED` replaces it.
     let rate = Rate::deserialize(from).ok().and_then(|rate| match rate {
         Rate::Number(number) => Some(number),
         Rate::Text(text) => parse_rate(&text),

@@ -15,7 +15,8 @@ const TEST_VARIABLES: [&str; 2] = ["POSTBOX_CACHE", "POSTBOX_ADVERSARIAL_TRANSAC
 /// them as keys.
 ///
 /// # Errors
-/// A variable differs from a known one only in its underscores and at most one letter, so it was certainly meant for postbox.
+/// A variable differs from a known one only in its underscores and at most one letter, so it was certainly meant for
+/// postbox.
 pub(super) fn check(environment: &BTreeMap<String, String>) -> Result<Vec<String>, ConfigError> {
     let is_known = |name: &str| name.starts_with("POSTBOX__") || name == CONFIG || TEST_VARIABLES.contains(&name);
     let prefixed = environment.keys().filter(|name| name.starts_with("POSTBOX_"));
@@ -43,6 +44,7 @@ fn is_set_by_kubernetes(name: &str) -> bool {
 
 /// The most similar known variable. Underscores are ignored, because their number is the usual mistake.
 fn nearest(name: &str) -> String {
+    // The known keys come from the configuration reference, which `postbox config default` prints.
     let keys = reference::entries().into_iter().filter_map(|entry| {
         Some(format!("POSTBOX__{}__{}", entry.table.replace('.', "__"), entry.setting?.0).to_uppercase())
     });

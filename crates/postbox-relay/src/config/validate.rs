@@ -25,6 +25,7 @@ impl Settings {
     /// The checks that every command needs.
     pub(crate) fn validate(&self) -> Result<(), ConfigError> {
         if let Some(tenants) = &self.tenants {
+            // This calls `validate` again with the settings of a made-up tenant, so the checks below apply to tenants too.
             return tenants.validate(self);
         }
         if self.stream.is_empty() && self.receive.is_empty() {
@@ -85,6 +86,7 @@ fn check_stream(settings: &Settings, name: &str, stream: &StreamSettings) -> Res
         return Err(invalid(format!("stream.{name}.routes is empty, so no event has a destination"), hint));
     }
 
+    // A heartbeat is an ordinary event of the aggregate type `postbox`. It names no destination of its own.
     let problem = match settings.heartbeat.every.and_then(|_| stream.routing("postbox", "postbox.heartbeat", None)) {
         Some(Routing::Ignored) => Some("ignore the heartbeat, which must reach the sink"),
         Some(Routing::Unroutable) if stream.dead == DeadName::Halt => {
@@ -157,6 +159,7 @@ fn check_sources(settings: &Settings) -> Result<(), ConfigError> {
 
     for (name, section) in &settings.sources {
         check_name("the name of a source", name)?;
+        // DynamoDB is located by the keys under `dynamodb` instead.
         if section.url.is_none() && section.kind != SourceType::Dynamodb {
             return Err(invalid(format!("sources.{name} has no url"), "set url or url_file"));
         }
@@ -223,6 +226,7 @@ fn check_source_options(settings: &Settings, database: Database<'_>) -> Result<(
         if options.name.trim().is_empty() && options.preset.is_none() {
             return Err(invalid(format!("[{key}.{kind}] has no name"), "set name to the name of your table"));
         }
+        // These fallbacks are not the defaults. They only let an unset key pass its check.
         let interval = options.poll_interval.unwrap_or(MS);
         let age = options.delete_after.unwrap_or(DAY);
         check_range(&format!("{key}.{kind}.poll_interval"), interval, MS..=SECOND * 60, show_duration)?;
@@ -243,6 +247,7 @@ fn check_source_options(settings: &Settings, database: Database<'_>) -> Result<(
         }
     }
 
+    // postbox's own outbox on MySQL is read as a table source too.
     // These sources mark the row itself as published, instead of keeping a position for each stream.
     let has_done_marker = section.kind == SourceType::Table || database.location().is_mysql();
     if has_done_marker && let [first, second, ..] = &readers[..] {

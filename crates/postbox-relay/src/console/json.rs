@@ -23,6 +23,7 @@ pub(super) fn message(level: Level, message: &str, hint: Option<&str>) -> String
 fn line(level: Level, mut fields: Map<String, Value>) -> String {
     fields.insert("timestamp".into(), format!("{:.6}", jiff::Timestamp::now()).into());
     fields.insert("level".into(), level.as_str().to_lowercase().into());
+    // JSON allows C1 control characters inside strings, and a terminal could interpret them.
     escape::json(&format!("{}\n", Value::Object(fields)))
 }
 

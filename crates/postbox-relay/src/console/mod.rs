@@ -42,6 +42,7 @@ impl Console {
         let writer = console.clone();
 
         let lines = tracing_subscriber::fmt::layer().with_target(false).with_ansi(is_terminal());
+        // Values are escaped, so that their control characters cannot start another log line or reach the terminal.
         let fields = debug_fn(|out, field, value| {
             let value = escape::line(&format!("{value:?}"));
             if field.name() == "message" { write!(out, "{value}") } else { write!(out, "{field}={value}") }
@@ -153,6 +154,7 @@ pub(crate) fn warning(text: &str) {
 /// Prints why a command failed, and how to fix it.
 pub(crate) fn error(problem: &str, hint: Option<&str>) {
     if is_json() {
+        // Some errors carry their hint in their text, but JSON has a separate field for it.
         let (problem, hint) =
             if hint.is_none() { postbox_engine::internal::split_hint(problem) } else { (problem, hint) };
         return enqueue(&json::message(Level::ERROR, problem, hint));

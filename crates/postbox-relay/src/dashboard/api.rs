@@ -1,4 +1,8 @@
 //! The API's routes, and the handlers that only read. `dashboard/openapi.json` describes them.
+//!
+//! A handler consumes the parameters that it knows, and `parameters.finish` refuses the rest. `app.scope` selects the
+//! tenant, if there are tenants. `app.query` limits the concurrency and duration of database work. `app.section` is the
+//! table `[dashboard]`.
 
 use super::error::ApiError;
 use super::guard::Access;
@@ -53,6 +57,7 @@ impl App {
 }
 
 async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Access>) -> Json<Value> {
+    // `current` adds the consumers that only the database lists. With tenants, there is no single database to ask.
     let current = match &app.scopes {
         Scopes::One(scope) => Some(scope.service.current().await),
         Scopes::Tenants { .. } => None,
@@ -64,6 +69,7 @@ async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Acces
         "can_change": access == Access::Change,
         "has_token": app.section.has_token(),
         "shows_payloads": app.section.payloads,
+        // A change log stores only the events that could not be sent at once, so a search finds no others.
         "lists_only_stored_events": settings.databases().iter().any(|database| database.is_change_log()),
         "streams": Vec::from_iter(settings.stream.keys()),
         "consumers": Vec::from_iter(settings.receive.keys()),
@@ -125,6 +131,8 @@ async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut paramete
         detail.event.payload = None;
     }
 
+    // A handler's stack trace is in the lines that `redact` removes, so it is taken first. Unless payloads are shown,
+    // `stack` keeps only the lines that name code.
     let stack_of = |trace: &Trace| app.stack(&service, &trace.stream, trace.error.as_ref()?);
     let stacks = Vec::from_iter(detail.traces.iter().map(stack_of));
     app.redact(detail.traces.iter_mut().flat_map(|trace| &mut trace.error));
@@ -144,6 +152,7 @@ async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -
     parameters.finish()?;
 
     let query = async {
+        // This filter matches all events, and only carries the query timeout.
         let groups = service.dead_groups(&app.filter()).await?;
         App::split_errors(groups, service.settings.stores().len())
     };

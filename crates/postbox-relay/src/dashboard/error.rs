@@ -37,6 +37,7 @@ impl From<service::Error> for ApiError {
             ErrorKind::Unavailable => StatusCode::SERVICE_UNAVAILABLE,
         };
 
+        // Some errors carry their hint inside the message. The API returns it as a field, unless there already is one.
         match (postbox_engine::internal::split_hint(&message), hint) {
             ((error, Some(hint)), None) => ApiError::new(status, error).hint(hint),
             (_, hint) => ApiError { status, error: message, hint },

@@ -62,6 +62,7 @@ async fn check_and_add_headers(State(app): State<Arc<App>>, request: Request, ne
     response
 }
 
+/// A value that is not text counts as empty instead of absent, because an absent header passes `is_cross_site`.
 fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
@@ -90,6 +91,7 @@ fn is_known_host(section: &DashboardSection, host: &str) -> bool {
 /// Browsers state where a request comes from. Other clients send neither header.
 fn is_cross_site(headers: &HeaderMap) -> bool {
     match (header_text(headers, "sec-fetch-site"), header_text(headers, "origin")) {
+        // "none" means that the user made the request directly, for example from the address bar.
         (Some(site), _) => !matches!(site, "same-origin" | "none"),
         (None, Some(origin)) => origin.split_once("://").map(|(_, host)| host) != header_text(headers, "host"),
         (None, None) => false,
@@ -120,6 +122,7 @@ async fn authorize(State(app): State<Arc<App>>, mut request: Request, next: Next
 }
 
 fn access(section: &DashboardSection, headers: &HeaderMap) -> Option<Access> {
+    // The configuration allows a dashboard without a token only on a loopback address, and without `hosts`.
     if !section.has_token() {
         return Some(Access::Change);
     }

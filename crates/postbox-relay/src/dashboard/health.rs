@@ -14,7 +14,7 @@ use std::time::Duration;
 #[serde(rename_all = "lowercase")]
 pub(super) enum Severity {
     Ok,
-    /// Events flow, but some need attention.
+    /// Some events need attention, or the delay is expected, as during a pause or a start.
     Warning,
     /// Events do not flow.
     Failing,
@@ -64,6 +64,7 @@ pub(super) fn diagnose(
         );
     }
 
+    // Lag is expected during a pause, so it is not reported as a failure.
     if let Some(Pause { who, why, .. }) = pause {
         let why = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
         add(
@@ -91,7 +92,8 @@ pub(super) fn diagnose(
         );
     }
 
-    // Without failed events, the error is the one that a relay stored with its lease.
+    // Without failed events, the error is the one that a relay stored with its lease. With them, it may be an event's
+    // own, which the warnings above cover. A stream that has a relay and nothing to send is not held up by it.
     let has_work = status.pending > 0 || is_unowned;
     let has_failed_events = status.dead + status.retry > 0;
     if let Some(error) = &status.last_error
@@ -130,6 +132,7 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
     if consumer.lacks_receiver() {
         add(Failing, "unowned", "No receiver holds the lease".into(), "run `postbox receive`");
     }
+    // `stall` is the reason why the receiver cannot read.
     if let Some(cause) = &status.stall {
         add(Failing, "error", cause.clone(), "run `postbox check`");
     }

@@ -90,6 +90,7 @@ impl Dashboard {
     }
 }
 
+/// A configured address must be free. Without one, any free port will do, so that several processes can share a host.
 fn bind(listen: Option<Listen>) -> Result<TcpListener, Failure> {
     let (address, listener) = match listen {
         Some(Listen::At(address)) => (address, TcpListener::bind(address)),
@@ -135,7 +136,7 @@ async fn serve(listener: tokio::net::TcpListener, app: Arc<App>, stopped: onesho
     }
 }
 
-/// Runs until the future is dropped.
+/// Samples the status for the charts or, with tenants, closes their unused connections. Runs until the future is dropped.
 async fn run_in_background(app: &App) {
     match &app.scopes {
         Scopes::One(scope) => sampler::run(app, scope).await,

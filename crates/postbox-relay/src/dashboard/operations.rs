@@ -17,7 +17,7 @@ use std::sync::Arc;
 const OPERATOR_CHARS_MAX: usize = 100;
 const REASON_CHARS_MAX: usize = 1_000;
 
-/// The body of every POST request. A form of another site cannot send its content type.
+/// The body of every POST request. Requiring JSON guards against cross-site forms, which cannot send that content type.
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Body {
@@ -64,6 +64,7 @@ async fn plan<'a>(
 ) -> Result<OperationPlan<'a>, ApiError> {
     let known = [Verb::Retry, Verb::Discard, Verb::Replay].into_iter().find(|known| known.name() == verb);
     let verb = known.ok_or_else(|| unknown_verb(verb))?;
+    // Only a replay has a target stream (`to`) and a rate in events per second.
     let (to, rate) = match verb {
         Verb::Replay => (parameters.one("to")?, parameters.parsed("rate", parse_rate)?),
         _ => (None, None),
@@ -84,6 +85,7 @@ pub(super) async fn preview(
     Path(verb): Path<String>,
     mut parameters: Parameters,
 ) -> Result<Json<Value>, ApiError> {
+    // The scope is the tenant that the request names, or the whole configuration if it has no tenants.
     let scope = app.scope(&mut parameters).await?;
     let plan = plan(&app, &scope.service, &verb, parameters, &Body::default()).await?;
     // A retried event is overtaken if a later event of its aggregate was delivered before it.
@@ -119,6 +121,7 @@ pub(super) async fn execute(
     let permit =
         app.operation.clone().try_acquire_owned().map_err(|_| conflict("another operation is still running".into()))?;
     let plan = plan(&app, &scope.service, &verb, parameters, &body).await?;
+    // The confirmed count is an upper limit, so the operation still runs if fewer events match by now.
     if plan.total() > expected {
         let error = conflict(format!("{} events match now, but only {expected} were confirmed", plan.total()));
         return Err(error.hint("confirm the new count, or add an end time to the selection"));
@@ -141,6 +144,7 @@ pub(super) async fn execute(
     let Ok(joined) = tokio::time::timeout(app.section.query_timeout, running).await else {
         return Ok((StatusCode::ACCEPTED, Json(json!({ "is_finished": false, "changed": null, "record": null }))));
     };
+    // The cached overview would not show the operation's effect.
     app.invalidate(&scope);
 
     let done = joined.map_err(|error| ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;

@@ -63,7 +63,8 @@ impl Parameters {
         Ok(self.parsed("limit", parse)?.unwrap_or(LIMIT_DEFAULT))
     }
 
-    /// Takes the filters, and refuses whatever else is left.
+    /// Takes the filters, and refuses whatever else is left. An event must match both results: the `Filter` narrows the
+    /// `Selection` by headers and error, and carries the query timeout. `state`, `header` and `id` may be repeated.
     pub(super) async fn into_search(mut self, app: &App, service: &Service) -> Result<(Selection, Filter), ApiError> {
         let mut selection = Selection {
             events: Vec::new(),
@@ -84,6 +85,7 @@ impl Parameters {
             (part, pattern) => part.map(ErrorMatch::Contains).or(pattern.map(ErrorMatch::Pattern)),
         };
 
+        // An id may be the original id of a row in an existing table, which only the source can translate into a UUID.
         let ids = self.all("id");
         self.finish()?;
         for id in ids {
@@ -102,7 +104,8 @@ impl Parameters {
     }
 }
 
-/// The server cannot know the client's time zone.
+/// Refuses a time without a zone, because the server cannot know the client's. `parse_moment` returns a note as its second
+/// value if it had to assume a zone.
 fn moment(text: &str) -> Result<Moment, String> {
     match parse_moment(text, &jiff::tz::TimeZone::UTC)? {
         (moment, None) => Ok(moment),

@@ -1,5 +1,5 @@
-//! Samples the status of streams and consumers, for the overview and the charts. All viewers share one sample, so their number
-//! does not change the load on the database.
+//! Samples the status of streams and consumers, for the overview and the charts. All viewers share one sample, so their
+//! number does not change the load on the database.
 
 use super::App;
 use super::error::ApiError;
@@ -26,6 +26,7 @@ const HISTORY_MS: i64 = 3_600_000;
 pub(super) struct Sampler {
     /// Locked while a sample is taken.
     last: tokio::sync::Mutex<LastSample>,
+    /// This has its own lock, so that `invalidate` does not wait for a running sample.
     valid_until: Mutex<Option<Instant>>,
     points: Mutex<VecDeque<Point>>,
 }
@@ -134,6 +135,7 @@ fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value]) ->
 }
 
 async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSample) -> Value {
+    // `current` adds the consumers that only the database lists.
     let service = &service.current().await;
     let settings = &service.settings;
     // A relay starts a tenant's streams, and holds their leases, only while the tenant has events.
@@ -141,6 +143,7 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
 
     let status = service.status().await;
     let Status { mut shards, unstarted } = status.value.unwrap_or_default();
+    // An error may quote a payload after its first line. `redact` cuts that off, unless the dashboard shows payloads.
     app.redact(shards.iter_mut().flat_map(|shard| shard.status.last_error.iter_mut().chain(&mut shard.stall)));
     let mut problems = Vec::from_iter(status.errors.into_iter().map(|error| database_problem(error.into())));
     let mut measures = measure_rates(app, service, last, &shards).await;
@@ -193,6 +196,7 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
 /// The relay in this process knows more than the database's status, so its report replaces that of the same problem.
 fn add_readiness_problems(app: &App, problems: &mut Vec<Problem>) {
     for problem in app.readiness_problems() {
+        // `error` is the last stored error, and `unstarted` says only that no relay has started the stream.
         let replaced_codes = [problem.code, "error", "unstarted"];
         problems.retain(|known| known.stream != problem.stream || !replaced_codes.contains(&known.code));
         problems.push(problem);
@@ -224,6 +228,7 @@ async fn measure_rates(
         )
     };
 
+    // This relay's own counts are the fallback. The second loop replaces them where the database has a record.
     let mut measures = BTreeMap::new();
     for served in app.rate_monitors().iter().flat_map(|monitor| &monitor.served) {
         let name = served.stream.to_string();
@@ -244,6 +249,7 @@ async fn measure_rates(
         };
         last.positions.insert(key.clone(), (Instant::now(), activity.position));
 
+        // A rate needs two samples.
         let Some((since, _)) = before else { continue };
         for name in names(&key) {
             let progress = activity.streams.iter().find(|progress| progress.stream == name);

@@ -16,6 +16,7 @@ use std::sync::Arc;
 #[derive(Clone)]
 pub(super) struct Scope {
     pub(super) service: Arc<Service>,
+    /// The status of streams and consumers for the overview, which all viewers share.
     pub(super) sampler: Arc<Sampler>,
 }
 
@@ -23,6 +24,7 @@ pub(super) enum Scopes {
     /// There is no `[tenants]`, or `--tenant` has selected one.
     One(Scope),
     /// There is no service for the configuration as a whole, because it would use the listing's database.
+    /// `survey` reads the status of every tenant, for the list of tenants.
     Tenants { tenants: Arc<Tenants>, survey: Arc<Survey> },
 }
 

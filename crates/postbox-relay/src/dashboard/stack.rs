@@ -66,6 +66,7 @@ mod tests {
             "DETAIL:  Failing row contains (7, ada)",
             "  \"card\": 4242",
             "  at 12:30 Ada paid with 4242",
+            // These two are not indented. The second is Go's line for a call, which shows the arguments' values.
             "at 12:30",
             "main.bill(0x7)",
         ];

@@ -25,8 +25,10 @@ pub(super) async fn tenants(State(app): State<Arc<App>>, mut parameters: Paramet
 
     let limit = parameters.limit()?;
     let name_filter = parameters.one("name")?.unwrap_or_default().to_lowercase();
+    // Any other query parameter is an error.
     parameters.finish()?;
 
+    // `found` is `None` until the first survey ends. Its tenants are sorted with the worst first.
     let latest = survey.latest(tenants, app.section.query_timeout).await;
     let all = latest.found.as_ref().map_or(&[][..], |found| &found.tenants);
     let matching = Vec::from_iter(all.iter().filter(|tenant| tenant.name.to_lowercase().contains(&name_filter)));
@@ -58,6 +60,7 @@ fn severity(state: TenantState) -> Severity {
 
 /// The problems that belong to no single tenant, worst first.
 fn problems(app: &App, latest: &Latest) -> Vec<Problem> {
+    // These are the problems that a relay in this process reports at `/readyz`.
     let mut problems = app.readiness_problems();
 
     if let Some(ApiError { error, hint, .. }) = latest.listing_error.clone() {

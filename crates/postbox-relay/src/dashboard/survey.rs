@@ -26,7 +26,8 @@ struct State {
     listing_error: Option<ApiError>,
     /// `None` if the next request must start a survey.
     valid_until: Option<Instant>,
-    /// Whether an operation has finished since the last survey began.
+    /// Whether an admin operation has finished since the last survey began. Clearing `valid_until` would not suffice: a
+    /// running survey may have missed the operation, and sets that field when it ends.
     is_outdated: bool,
     /// Closes when the last survey's task ends, even by a panic.
     task: Option<watch::Receiver<()>>,
@@ -50,6 +51,7 @@ pub(super) struct Latest {
 
 impl State {
     fn running_task(&self) -> Option<watch::Receiver<()>> {
+        // Nothing is ever sent on the channel. `has_changed` fails once the task has dropped the sender.
         self.task.clone().filter(|task| task.has_changed().is_ok())
     }
 }
@@ -66,6 +68,7 @@ impl Survey {
         Latest { found: state.found.clone(), listing_error: state.listing_error.clone(), is_running }
     }
 
+    /// Makes the next request start a survey, which shows the effect of an admin operation such as a retry or a pause.
     pub(super) fn invalidate(&self) {
         locked(&self.0).is_outdated = true;
     }

@@ -65,7 +65,7 @@ impl Tenants {
         listed
     }
 
-    /// The listing is not kept, because it would hold a connection while nobody is looking.
+    /// Each read opens its own `Listing`, which would otherwise hold a connection while nobody uses the dashboard.
     async fn read(&self, timeout: Duration) -> Listed {
         let mut listing = Listing::new(&self.settings)?;
 

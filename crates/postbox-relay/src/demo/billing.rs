@@ -35,6 +35,7 @@ impl Interceptor for Billing {
         let attempt = *locked(&self.0).entry(invoice.into()).and_modify(|attempts| *attempts += 1).or_insert(1);
 
         // The relay retries a `Failed` event by itself. A `Rejected` one is dead, and waits for an operator.
+        // The third attempt is therefore the operator's retry. Invoice 2 differs only in its error text.
         let (kind, error) = match (attempt, invoice) {
             (1, _) => (SendErrorKind::Failed, "HTTP 500 Internal Server Error"),
             (2, "2") => (SendErrorKind::Rejected, "HTTP 404 Not Found: unknown customer"),

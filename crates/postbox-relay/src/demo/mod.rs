@@ -29,6 +29,7 @@ pub(crate) struct Shop {
 pub(crate) fn open(path: &Path, schema: &str) -> Result<Shop, Failure> {
     let failed = |error: rusqlite::Error| Failure::failed(format!("demo: could not set up the database: {error}"));
     let mut db = Connection::open(path).map_err(failed)?;
+    // The relay writes to the same file, and SQLite allows one writer at a time.
     db.busy_timeout(Duration::from_secs(5)).map_err(failed)?;
 
     let table =
@@ -55,6 +56,7 @@ pub(crate) fn open(path: &Path, schema: &str) -> Result<Shop, Failure> {
 
 impl Drop for Shop {
     fn drop(&mut self) {
+        // Closing the channel ends the thread's wait between two steps.
         drop(self.stop.take());
         if let Some(worker) = self.worker.take() {
             let _ = worker.join(); // its panic was printed already
@@ -86,6 +88,8 @@ fn place_order(tx: &Transaction<'_>, outbox: &Outbox, step: i64) -> StepResult {
     let payload = json!({ "customer": customer, "total": total });
     outbox.publish(tx, &event("order", order, "order.placed").json(&payload)?)?;
 
+    // Only the first orders request an invoice. `billing` fails these until they are dead, which gives the user something to
+    // retry. They have an aggregate of their own, so they do not hold up the order's events.
     if order <= billing::FAILING_INVOICES {
         outbox.publish(tx, &event("invoice", order, billing::EVENT_TYPE).json(&payload)?)?;
     }

@@ -12,7 +12,8 @@ const TEXT_BYTES_MAX: usize = 160;
 
 pub(super) struct Description {
     stream: StreamSettings,
-    /// For a stream that fills queues: its consumers in other databases. Its own database lists the rest.
+    /// For a stream that fills queues: its consumers in other databases. The stream's own database lists the rest, so all
+    /// relays serve those, whatever their configuration says.
     remote_consumers: Option<Vec<String>>,
 }
 
@@ -45,6 +46,8 @@ fn remote_consumers(settings: &Settings, stream: &str) -> Vec<String> {
     for (name, consumer) in settings.consumers_fed_by(stream) {
         let location = settings.queue_of(consumer).location();
         if !location.is_same(&own) {
+            // `address.schema` is the server, followed by the quoted database and schema. `None` says that no existing
+            // table is read.
             let database = Address::of(&location, None).map(|address| address.schema).unwrap_or_default();
             consumers.push(format!("{name} in {}", database.replace('"', "")));
         }
@@ -56,11 +59,13 @@ fn rule_text(Rule { aggregate_type, event_type, destination, topic, ignore, enve
     json!([aggregate_type, event_type, destination, topic, ignore, format!("{envelope:?}")]).to_string()
 }
 
+/// The upper 32 bits of the engine's stable hash, which takes two strings. The first is only a fixed label here.
 fn digest(text: &str) -> String {
     format!("{:08x}", key_of("destination", text) >> 32)
 }
 
 /// A description without its host names. Of a cluster's servers, it keeps the first one's port and path.
+/// Different names can lead to one server, so descriptions that are equal in this form may mean the same destination.
 pub(super) fn without_hosts(description: &str) -> Vec<&str> {
     let mut words = Vec::from_iter(description.split(' '));
 

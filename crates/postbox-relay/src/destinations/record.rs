@@ -42,7 +42,9 @@ pub(crate) struct Report {
     pub(crate) relay: String,
     /// Relays have had the destination since then, without a break.
     pub(crate) since: i64,
+    /// The time of the latest report.
     seen: i64,
+    /// The destination counts as in use until then.
     expires: i64,
 }
 
@@ -115,6 +117,7 @@ impl Record {
 
         if let Some(position) = self.reports.iter().position(|known| known.destination == relay.destination) {
             let previous = self.reports.remove(position);
+            // The destination was still in use when this relay started, so a restart does not reset a conflict's duration.
             if relay.started < previous.expires {
                 report.since = previous.since.min(relay.started);
             }
@@ -170,8 +173,10 @@ impl Record {
     /// several shards apart. `None` if that relay has recorded nothing, like one of an older release.
     pub(crate) fn change_for(&self, published: i64, relay: Option<&str>) -> Option<&Change> {
         let earlier = &self.changes[..self.changes.partition_point(|change| change.at <= published)];
+        // Names are stored in an escaped and shortened form.
         let Some(relay) = relay.map(storable) else { return earlier.last() };
 
+        // A full list may have dropped the relay's name, so the time decides in that case.
         let maybe_truncated = earlier.last().filter(|change| change.relays.len() == RELAYS_MAX);
         earlier.iter().rfind(|change| change.relays.contains(&relay)).or(maybe_truncated)
     }
@@ -179,6 +184,7 @@ impl Record {
     /// Where a replay must begin to give a destination every event that was sent elsewhere since the time `from`.
     /// `None` if there is no such event.
     pub(crate) fn missed_since(&self, destination: &str, from: i64) -> Option<i64> {
+        // The last change up to `from` was still in effect at that time.
         let first_relevant = self.changes.partition_point(|change| change.at <= from).saturating_sub(1);
         let elsewhere = self.changes[first_relevant..].iter().filter(|change| change.destination != destination);
 
@@ -191,6 +197,7 @@ impl Record {
         let from = first.map_or(report.since, |first| first.at.min(report.since));
         let missed = self.missed_since(&report.destination, from)?;
 
+        // A full list may have dropped earlier changes, so the replay must then cover the whole period.
         let maybe_truncated = self.changes.len() == CHANGES_MAX;
         Some(if maybe_truncated { missed.min(from) } else { missed })
     }
@@ -289,6 +296,7 @@ mod tests {
     fn a_conflict_lasts_through_restarts_and_ends_with_one_side() {
         let (_, lasting) = conflicts(&[("a", 0, 600), ("b", 60, 70), ("b", 70, 78)], false);
 
+        // The overlap begins at minute 60, and counts as lasting 15 minutes later.
         assert_eq!(lasting, [75, 76, 77, 78]);
     }
 
@@ -299,6 +307,8 @@ mod tests {
             conflicts(&Vec::from_iter(runs), true).1
         };
 
+        // A relay's interval is known only from its second run, so `a` is in use from minute 60 and `b` from minute 90.
+        // Their reports at 120 and 150 then prove an overlap of 30 minutes.
         assert_eq!(half_hourly("a b a b a b").first(), Some(&150));
         assert!(half_hourly("a a a b b b a a a b b b").is_empty());
     }

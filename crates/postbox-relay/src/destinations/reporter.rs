@@ -100,6 +100,7 @@ impl Reporter {
         let state = locked(&self.state);
         let awaits_answer = state.awaits_answer_since.is_some_and(|since| since.elapsed() < ANSWER_TIME);
 
+        // `attempted` also advances after a failure, so that an unavailable database does not make every comparison urgent.
         let has_new_terms = state.terms() != state.attempted;
         let may_find_conflict = awaits_answer && state.conflict.is_none();
         has_new_terms || may_find_conflict
@@ -108,6 +109,7 @@ impl Reporter {
     /// Records what is left to record after the stream has stopped.
     pub(crate) async fn finish(&self, admin: &dyn Admin) {
         let state = locked(&self.state).clone();
+        // A scheduled relay reports when it ends, even if it has had no lease.
         if state.is_scheduled || state.terms() != state.recorded {
             self.compare(admin).await;
         }
@@ -133,6 +135,7 @@ impl Reporter {
 
     /// Returns false if another writer came between the read and the write.
     async fn try_compare(&self, admin: &dyn Admin) -> Result<bool, SourceError> {
+        // There is no description while the sink's `url_file` cannot be read.
         let Some(destination) = self.description.text() else { return Ok(true) };
         let state = locked(&self.state).begin_attempt(&destination);
 
@@ -142,6 +145,7 @@ impl Reporter {
         let uptime = micros_since(state.started);
         let (text, now) = match admin.destinations(&self.stream).await? {
             StoredDestinations::Found { text, now } => (text, now),
+            // The database has no place for the record yet, so there is nothing to compare or to retry.
             StoredDestinations::Absent | StoredDestinations::OldSchema => return Ok(true),
         };
         let relay = Relay {
@@ -182,6 +186,7 @@ impl Reporter {
     fn note_conflict(&self, conflict: Option<Conflict>) {
         let Reporter { stream, tenant, .. } = self;
         let before = std::mem::replace(&mut locked(&self.state).conflict, conflict.clone());
+        // Log only when a conflict begins, outlasts the time that a deploy can explain, or ends.
         if before.as_ref().map(Conflict::is_lasting) == conflict.as_ref().map(Conflict::is_lasting) {
             return;
         }
@@ -207,6 +212,7 @@ impl State {
     fn begin_attempt(&mut self, destination: &str) -> State {
         if self.reported.take_if(|reported| reported != destination).is_some() {
             self.started = Instant::now();
+            // A lease that this relay still holds now serves the new destination, so its term must be recorded again.
             if self.counters.as_ref().is_some_and(|counters| counters.membership().leading) {
                 self.recorded.clear();
             }
@@ -217,15 +223,20 @@ impl State {
     }
 
     fn apply_to(&self, mut record: Record, relay: Relay<'_>, now: i64) -> Record {
+        // After its first report, a relay only answers other destinations. Relays that agree therefore write no further
+        // reports.
         if self.reported.is_none() || record.awaits_answer(relay, now) {
             record.report(relay, now);
         }
 
         for term in self.attempted.iter().filter(|term| !self.recorded.contains(term)) {
+            // A term that is already recorded gets here too if only its oldest event has changed.
             if self.recorded.iter().all(|known| known.began != term.began) {
+                // If the destination has changed during the term, the new one counts only from that change.
                 let term_age = micros_since(term.began.max(self.started));
                 record.begin_term(relay, now - term_age - CLOCK_STEP);
             }
+            // A replay of the events that went to this destination must begin at the oldest one.
             if let Some(written) = term.oldest_event {
                 record.note_event(relay, written);
             }

@@ -36,6 +36,7 @@ impl Listener for LimitedListener {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (LimitedConnection, SocketAddr) {
+        // The permit comes first, so that further clients wait in the kernel's backlog, where they use no file descriptor.
         let permit = self.permits.clone().acquire_owned().await.expect("the semaphore is never closed");
         let (stream, from) = Listener::accept(&mut self.listener).await;
 
@@ -126,6 +127,8 @@ mod tests {
         drop(first);
         let (mut second, _) = limited.accept().await;
         client.write_u8(1).await.unwrap();
+        // The paused clock jumps to the next timer whenever the runtime is idle. A read would start the deadline's timer,
+        // so the test first waits for the byte on the bare socket.
         second.stream.readable().await.unwrap();
         second.read_u8().await.unwrap();
 

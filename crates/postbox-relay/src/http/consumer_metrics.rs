@@ -12,6 +12,8 @@ use std::fmt::Error;
 /// A metric's name, its help text, and the function that reads its value.
 type Metric<T> = (&'static str, &'static str, fn(&ConsumerStatus) -> T);
 
+/// A gauge without a value is omitted. For example, `work` describes the workers, and is `None` on the first version of the
+/// queue's schema, which has no heartbeats.
 const GAUGES: &[Metric<Option<f64>>] = &[
     (
         "postbox_consumer_lag_seconds",
@@ -63,6 +65,7 @@ const COUNTERS: &[Metric<u64>] = &[
 ];
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) -> Result<(), Error> {
+    // Alerts take the maximum over all relays, so a stale value could hide a fresh one.
     let fresh = monitors
         .iter()
         .map(Monitor::observations)

@@ -8,6 +8,7 @@ use prometheus_client::metrics::MetricType;
 use std::fmt::Error;
 
 pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) -> Result<(), Error> {
+    // Both delivery metrics use one snapshot of each stream's counts, so no tally stays locked during the encoding.
     let served = Vec::from_iter(monitors.iter().flat_map(|monitor| &monitor.served));
     let counts = Vec::from_iter(served.iter().map(|served| (*served, served.tally.counts())));
 
@@ -16,6 +17,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
     for (served, counts) in &counts {
         for (event_type, destination, result, count) in counts.results() {
             let labels = labels(served, [("event_type", event_type), ("destination", destination), ("result", result)]);
+            // `NoLabelSet` and `None` say that there is no exemplar, here and in the histogram.
             metric.encode_family(&labels)?.encode_counter::<NoLabelSet, _, u64>(&count, None)?;
         }
     }
@@ -23,6 +25,7 @@ pub(super) fn encode(encoder: &mut DescriptorEncoder<'_>, monitors: &[Monitor]) 
     let help = "Attempts that an event took until it was published or dead";
     let mut metric = encoder.encode_descriptor("postbox_delivery_attempts", help, None, MetricType::Histogram)?;
     for (served, counts) in &counts {
+        // The counts are per bucket. The encoder makes them cumulative.
         let bounds = ATTEMPT_BOUNDS.into_iter().map(f64::from).chain([f64::INFINITY]);
         let buckets = Vec::from_iter(bounds.zip(counts.attempts));
         let total = counts.attempts.iter().sum();

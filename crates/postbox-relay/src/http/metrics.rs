@@ -1,8 +1,9 @@
 //! Serves `/metrics` in the Prometheus text format. A scrape never queries the database: database metrics come from the
 //! monitor's last poll. Labels are bounded, and never contain an event's key or id.
 //!
-//! A stream delivers one outbox to one sink. A shard is a subset of its aggregates, served by the relay that holds its lease.
-//! The cursor is a shard's saved position. Held events cannot be published yet, and are tracked so that it can pass them.
+//! A stream delivers one outbox to one sink. A shard is a subset of its aggregates, served by the relay that holds its
+//! lease. The cursor is a shard's saved position. Held events cannot be published yet, and are tracked so that it can
+//! pass them.
 
 use crate::monitor::{Monitor, MonitoredStream, Observations, locked};
 use axum::extract::State;
@@ -105,7 +106,9 @@ const SLOT_GAUGES: &[Metric<ReadSlotGauge>] = &[
 struct LocalShard<'a> {
     served: &'a MonitoredStream,
     shard: u16,
+    /// The live counters, which supply the histograms. `snapshot` is a copy of their plain numbers for this scrape.
     counters: Arc<Counters>,
+    /// The source's own measurements: the duration of its polls, and the error of its retention.
     source: Arc<SourceMeter>,
     snapshot: Snapshot,
 }
@@ -198,6 +201,7 @@ impl std::fmt::Debug for Scrape {
 
 impl Collector for Scrape {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> Result<(), Error> {
+        // A monitor watches either an outbox or a database with consumers' queues.
         let outboxes = self.0.iter().filter(|monitor| monitor.queue.is_none());
         let databases: Vec<_> =
             outboxes.map(|monitor| Database { monitor, observations: monitor.observations() }).collect();
@@ -241,6 +245,7 @@ fn encode_local_shards(encoder: &mut DescriptorEncoder<'_>, shards: &[LocalShard
     let leading = shards.iter().map(|local| (local.labels(), flag(local.snapshot.leading)));
     gauges(encoder, "postbox_leading_shards", "1 while this relay holds the shard's lease", leading)?;
 
+    // `leading` means that this relay holds the lease. Otherwise its last retention error may be out of date.
     let fails = |local: &LocalShard<'_>| local.snapshot.leading && local.source.retention_trouble().is_some();
     let failing = shards.iter().map(|local| (local.labels(), flag(fails(local))));
     gauges(
@@ -258,6 +263,7 @@ fn encode_streams(encoder: &mut DescriptorEncoder<'_>, databases: &[Database<'_>
         || databases.iter().flat_map(|database| database.monitor.served.iter().map(move |local| (database, local)));
 
     let ready = served().map(|(database, local)| {
+        // `reasons` has an entry for each stream that is not ready.
         let is_ready = !database.observations.reasons.iter().any(|reason| *reason.stream == *local.stream);
         (labels(local), flag(is_ready))
     });

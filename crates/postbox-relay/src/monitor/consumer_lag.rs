@@ -33,6 +33,7 @@ pub(super) async fn run(monitor: &Monitor) {
                         cached.insert(group.clone(), lag);
                     }
                     Err(error) => {
+                        // Otherwise, `/metrics` would keep showing the last lag as if it were current.
                         cached.remove(group);
                         if failing.insert(key) {
                             tracing::warn!(stream = %served.stream, group, %error, "could not measure the consumer lag");

@@ -19,6 +19,8 @@ const NOTIFY_INTERVAL: Duration = Duration::from_secs(2);
 type Reported = HashMap<&'static str, u64>;
 
 /// Runs until the future is dropped. Returns immediately if there is no recipient.
+///
+/// `monitor` watches the consumers' queue. `all` also has the monitors of the outboxes, whose streams may fill that queue.
 pub(super) async fn run(monitor: &Monitor, all: &[Monitor]) {
     let mut reported: HashMap<(String, usize), Reported> = HashMap::new();
 
@@ -26,6 +28,7 @@ pub(super) async fn run(monitor: &Monitor, all: &[Monitor]) {
         sleep(NOTIFY_INTERVAL).await;
         let mut consumers = monitor.observations().consumers;
         consumers.retain(|status| is_responsible_for_consumer(monitor, all, status));
+        // Forget the consumers that another process now reports. If one comes back, it starts with a first check again.
         reported.retain(|(name, _), _| consumers.iter().any(|status| status.consumer == *name));
 
         for status in &consumers {
@@ -36,6 +39,7 @@ pub(super) async fn run(monitor: &Monitor, all: &[Monitor]) {
                         && let Err(error) = recipient.send(&status.consumer, &notice).await
                     {
                         tracing::warn!(consumer = %status.consumer, %error, "could not send a notification, retrying");
+                        // The size is not recorded, so the next check tries again.
                         continue;
                     }
                     reported.insert(notice.kind, size);
@@ -53,13 +57,14 @@ fn is_responsible_for_consumer(monitor: &Monitor, all: &[Monitor], status: &Cons
 
     let mut streams = all.iter().flat_map(|monitor| &monitor.served);
     streams.any(|served| {
+        // A stream without a `sink` key feeds subscribers. Of a stream's relays, the holder of shard 0 is responsible.
         let fills_queue = served.settings.sink == SinkType::QUEUE || served.settings.sink_is_implicit;
         fills_queue && is_responsible(served)
     })
 }
 
 /// Whether a problem has begun, grown or ended. In its first check, a process also resolves the incidents that its
-/// predecessor may have left open.
+/// predecessor may have left open. Only PagerDuty tracks incidents, and it ignores a resolution if none is open.
 fn should_notify(before: Option<u64>, size: u64, tracks_incidents: bool) -> bool {
     match before {
         None => size > 0 || tracks_incidents,
@@ -67,6 +72,7 @@ fn should_notify(before: Option<u64>, size: u64, tracks_incidents: bool) -> bool
     }
 }
 
+/// Each kind of problem with its size: the number of dead events, or 1 for lag and for a missing worker.
 fn problems(status: &ConsumerStatus, recipient: &Recipient, reported: &Reported) -> [(u64, Notice); 3] {
     let name = &status.consumer;
     let problem = |kind, size: u64, present: String, resolved: &str, advice: String| {
@@ -75,6 +81,7 @@ fn problems(status: &ConsumerStatus, recipient: &Recipient, reported: &Reported)
         (size, Notice { kind, is_resolved: size == 0, summary, detail: None, advice })
     };
 
+    // A paused consumer falls behind on purpose.
     let lag = status.lag.filter(|_| status.pause.is_none()).unwrap_or_default();
     // Lag that was reported has the size 1, and must fall below a lower threshold to end.
     let is_late = recipient.is_late(lag, reported.get("lag") == Some(&1));

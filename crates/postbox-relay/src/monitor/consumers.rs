@@ -8,7 +8,7 @@ use crate::receive::{Receiver, ReceiverProblem};
 use postbox_sources::internal::queue::{ConsumerStatus, Queue};
 use std::time::{Duration, Instant};
 
-/// The status counts the whole queue, so it may take only a twentieth of the time.
+/// The status query counts the whole queue. Waiting this multiple of its duration between polls limits the load.
 const COST_FACTOR: u32 = 20;
 const POLL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A poll borrows the relay's connection only if the last one stayed below both limits. Notifications of new events wait
@@ -31,7 +31,7 @@ pub(super) async fn poll(monitor: &Monitor, queue: &Queue) {
         let polled = tokio::time::timeout(POLL_TIMEOUT, queue.poll_consumers(may_borrow)).await;
         may_borrow = started.elapsed() < BORROWING_TIME_MAX;
 
-        // A receiver or a stream reports a database that fails.
+        // A failed poll is ignored, because the receiver or stream that uses this database reports its failures.
         if let Ok(Ok(consumers)) = polled {
             may_borrow &= consumers.iter().map(queued_events).sum::<u64>() < BORROWING_EVENTS_MAX;
 
@@ -41,6 +41,7 @@ pub(super) async fn poll(monitor: &Monitor, queue: &Queue) {
         }
 
         let next_poll = Instant::now() + (started.elapsed() * COST_FACTOR).clamp(POLL_INTERVAL, POLL_TIMEOUT);
+        // A change in the list ends the wait, so that a new consumer gets its status at once.
         while Instant::now() < next_poll && list() == listed {
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -52,6 +53,7 @@ fn queued_events(status: &ConsumerStatus) -> u64 {
 }
 
 pub(super) fn reason_not_ready(receiver: &Receiver) -> Option<Reason> {
+    // These are fields of `/readyz`: a stable code, the error, and its effect on the messages.
     let (reason, what, means) = match receiver.problem()? {
         ReceiverProblem::Starting => ("starting", "the receiver is connecting".into(), "no messages are received yet"),
         ReceiverProblem::Database(error) => {

@@ -76,6 +76,7 @@ pub(crate) struct History {
     /// The times of the first and the last failure in the current series of source failures.
     failing: Option<(Instant, Instant)>,
     rejected_at: Option<Instant>,
+    /// The previous value of `Sample::arrived`.
     arrived: u64,
     source_refused_at: Option<Instant>,
     /// The outage count when the shard was last not waiting for the sink.
@@ -113,6 +114,7 @@ impl History {
 
         let has_owner = sample.status.is_some() && !unowned;
         self.started |= counters.leading || has_owner;
+        // A relay that holds the lease is itself the owner and reaches the database, whatever the last poll says.
         let unowned = self.unowned.update(now, unowned && !counters.leading) >= GRACE_PERIOD && confirmed;
         let poll_failed = self.poll_failed.update(now, sample.poll_failed && !counters.leading) >= GRACE_PERIOD;
 
@@ -132,11 +134,13 @@ impl History {
         } else if !self.started {
             Some(Problem::Starting)
         } else if sample.is_paused {
+            // The time of an operator's pause must not count toward a timeout after the stream resumes.
             self.stuck = ConditionTimer::default();
             self.rejecting = ConditionTimer::default();
             self.stalled = ConditionTimer::default();
             None
         } else {
+            // Both checks always run, because each must update its timers.
             self.check_sink(now, counters, &sample).or(self.check_stall(now, counters, &sample))
         };
 
@@ -176,16 +180,19 @@ impl History {
         let stuck = self.stuck.update(now, waits) >= STALL_TIMEOUT;
 
         let recent = self.rejected_at.is_some_and(|at| now.duration_since(at) < REJECTION_WINDOW);
+        // During a long backoff there are no new rejections, so the held events keep the problem visible.
         let held = sample.status.is_some_and(|status| status.retry + status.waiting > 0);
+        // A delivery by any shard of the stream shows that the sink accepts events.
         let accepts = std::mem::replace(&mut self.arrived, sample.arrived) != sample.arrived;
         // `refused_keys` have failed since the last acknowledgement. One alone is no problem of the sink.
         let rejects = counters.leading && counters.refused_keys > 1 && (recent || held) && !accepts;
         let rejecting = self.rejecting.update(now, rejects) >= STALL_TIMEOUT;
 
         match (stuck, rejecting) {
+            // An outage was counted during the wait. Without one, the sink has only been silent.
             (true, _) if counters.outages > self.outages => Some(Problem::SinkUnavailable),
             (true, _) => Some(Problem::SinkUnresponsive),
-            // Every failing key only waits for its own destination.
+            // `waiting_keys` counts those of `refused_keys` whose destination is unavailable or rejects everything.
             (false, true) if counters.waiting_keys == counters.refused_keys => Some(Problem::SinkUnavailable),
             (false, true) => Some(Problem::SinkRejecting),
             (false, false) => None,

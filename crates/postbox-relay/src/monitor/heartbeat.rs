@@ -22,6 +22,7 @@ pub(super) async fn run(monitor: &Monitor, interval: Duration, admin: &dyn Admin
         let started = Instant::now();
         let event = Event::new("postbox", (n % AGGREGATES).to_string(), "postbox.heartbeat").json_text("{}");
         for served in &monitor.served {
+            // An older undelivered heartbeat stays, so that a new one does not reset the time for which the stream is late.
             locked(&served.heartbeat).outstanding.get_or_insert((started, event.id()));
         }
 
@@ -50,6 +51,7 @@ async fn await_delivery(monitor: &Monitor, admin: &dyn Admin, newest: uuid::Uuid
         let outstanding = |served: &MonitoredStream| locked(&served.heartbeat).outstanding.map(|(_, id)| id);
         let ids: BTreeSet<_> = monitor.served.iter().filter_map(outstanding).chain([newest]).collect();
         for id in ids {
+            // A failed query counts as no delivery, and the next round repeats it.
             for (stream, latency) in admin.latencies(&id.to_string()).await.unwrap_or_default() {
                 let expects_id =
                     |served: &&MonitoredStream| outstanding(served).is_some_and(|oldest| id == oldest || id == newest);

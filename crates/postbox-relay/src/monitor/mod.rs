@@ -34,6 +34,7 @@ pub(crate) fn spawn(monitors: &Arc<[Monitor]>) -> JoinSet<()> {
     tasks
 }
 
+/// A monitor stands for all tenants, for a database with consumers' queues, or for one source. Each needs other loops.
 async fn run(monitor: &Monitor, all: &[Monitor]) {
     if let Some(board) = &monitor.tenants {
         let notifications = Box::pin(tenant_notifications::run(monitor, board));
@@ -42,11 +43,13 @@ async fn run(monitor: &Monitor, all: &[Monitor]) {
     }
 
     if let Some(queue) = &monitor.queue {
+        // A consumer without a receiver is reported by the relay that fills its queue, whose streams other monitors list.
         let notifications = Box::pin(consumer_notifications::run(monitor, all));
         tokio::join!(readiness::run(monitor), consumers::poll(monitor, queue), notifications);
         return;
     }
 
+    // The in-memory source has no `Admin`, and no database to poll.
     let Some(admin) = monitor.admin.as_deref() else {
         return readiness::run(monitor).await;
     };

@@ -50,6 +50,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
         for subscription in &mut subscriptions {
             let served = subscription.served;
             if !is_responsible(served) {
+                // Another relay reports in the meantime, so this relay's record would be outdated when it takes over.
                 subscription.reported = Reported::default();
                 continue;
             }
@@ -59,6 +60,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
             let is_paused = served.counters.is_paused_by_operator() || monitor.lock().is_paused(&served.stream);
 
             let dead = subscription.report_dead(&status, admin).await;
+            // Lag is expected while an operator has paused the stream.
             let lag = if is_paused { Ok(()) } else { subscription.report_lag(&status).await };
             if let Err(error) = dead.and(lag) {
                 tracing::warn!(stream = %served.stream, %error, "could not send a notification, retrying");
@@ -104,6 +106,7 @@ impl Subscription<'_> {
     async fn report_lag(&mut self, status: &StreamStatus) -> Result<(), String> {
         let was_late = self.reported.is_late;
         let lag = status.oldest_unpublished.unwrap_or_default();
+        // A reported lag must fall to half the limit, so that one that hovers around the limit notifies only once.
         let is_late = self.recipient.is_late(lag, was_late == Some(true));
 
         let should_notify =

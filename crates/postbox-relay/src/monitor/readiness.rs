@@ -32,7 +32,8 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     let statuses: Vec<&StreamStatus> =
         observations.streams.iter().filter(|status| *status.stream == *served.stream).collect();
 
-    // The key `None` stands for the stream as a whole.
+    // The database lists every shard, but this relay has counters only for those that it has served. The key `None` stands
+    // for the stream as a whole.
     let mut shards: BTreeMap<Option<i16>, Option<Snapshot>> = statuses.iter().map(|s| (Some(s.shard), None)).collect();
     let local = served.counters.shards().into_iter().map(|(shard, own)| (Some(shard as i16), Some(own.snapshot())));
     shards.extend(local);
@@ -41,6 +42,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     // Events are counted per shard. For the stream as a whole, it only matters whether any relay holds a lease.
     let owner = statuses.iter().find_map(|status| status.owner.clone());
     let stream = StreamStatus { owner, ..StreamStatus::default() };
+    // This is the number of sends that have delivered events, over all shards.
     let arrived = served.counters.snapshot().arrived;
 
     let mut histories = locked(&served.histories);
@@ -53,6 +55,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
         };
         let sample = Sample {
             counters: counters.as_ref(),
+            // After a failed poll, the cached status is out of date.
             status: status.filter(|_| !observations.poll_failed),
             poll: observations.polls,
             // Not per shard, because a shard may have moved to another relay.
@@ -72,6 +75,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
     // A heartbeat behind an older pending event is part of a backlog, which has its own alert.
     let oldest = statuses.iter().filter_map(|status| status.oldest_pending).max();
     let backlog_age = oldest.map(|age| age + observations.polled_at.map_or(Duration::ZERO, |at| at.elapsed()));
+    // A paused stream is not expected to deliver its heartbeat.
     if is_paused {
         locked(&served.heartbeat).outstanding = None;
     }
@@ -79,6 +83,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
         problems.push((Problem::HeartbeatLate, None));
     }
 
+    // `Problem` sorts causes before their symptoms.
     let root_cause = problems.iter().map(|(problem, _)| *problem).min()?;
     let affected = || problems.iter().filter(|(problem, _)| *problem == root_cause).map(|(_, shard)| *shard);
     let error = affected().find_map(|shard| shards[&shard].as_ref()?.last_error.as_deref());
@@ -87,6 +92,7 @@ fn reason_not_ready(served: &MonitoredStream, observations: &Observations) -> Op
 
 /// Logs each problem when it appears, when its fix changes and when it is resolved, for operators who only read the log.
 pub(super) fn log_changes(before: &[Reason], now: &[Reason]) {
+    // `is_same` compares only the stream and the reason's name. `should_log` excludes `starting`, which every relay reports.
     let absent_from =
         |of: &[Reason], reason: &&Reason| reason.should_log() && !of.iter().any(|old| old.is_same(reason));
     let has_new_fix = |reason: &Reason| before.iter().any(|old| old.is_same(reason) && old.mend != reason.mend);

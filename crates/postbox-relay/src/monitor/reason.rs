@@ -32,6 +32,7 @@ impl Reason {
         error: Option<&str>,
         finding: Option<&Finding>,
     ) -> Reason {
+        // A fault in the database can explain only these problems. That includes a lease that no relay can acquire.
         let finding =
             finding.filter(|_| matches!(problem, Problem::SourceRefused | Problem::SourceFailing | Problem::Unowned));
         // No error causes these problems, so the last error may be unrelated.
@@ -46,10 +47,12 @@ impl Reason {
             )
         });
 
+        // `SourceFailing` covers both database errors and repeated lease loss, but `describe` has the text for the latter.
         let has_database_error = problem == Problem::SourceFailing && error.is_some_and(|error| !is_lease_loss(error));
         let description = if finding.is_some() || has_database_error { DATABASE } else { describe(problem) };
         let Description { reason, what, means, hint } = description;
 
+        // A finding comes first, because it names the cause of which the error may be only a symptom.
         let what = finding.map(|finding| &*finding.what).or(error).unwrap_or(what);
         let specific_hint = finding.and_then(|finding| finding.remedy.as_deref()).or_else(|| extract_hint(what));
         let hint = specific_hint.unwrap_or(hint);
@@ -66,6 +69,7 @@ impl Reason {
         self.reason != "starting"
     }
 
+    /// Ignores the text and the shards, so that a lasting problem is not logged again whenever those change.
     pub(super) fn is_same(&self, other: &Reason) -> bool {
         (&self.stream, self.reason) == (&other.stream, other.reason)
     }

@@ -15,6 +15,7 @@ pub(super) struct Recipient {
     lag_max: Option<Duration>,
 }
 
+/// `Chat` is a Slack-compatible webhook, whose URL is its credential.
 enum Service {
     Chat(Secret),
     /// `outbox` names the database without its password. It keeps the incidents of different outboxes apart.
@@ -31,12 +32,13 @@ pub(super) struct Notice {
     pub(super) kind: &'static str,
     pub(super) is_resolved: bool,
     pub(super) summary: String,
-    /// A label, and text that comes from an event or a destination.
+    /// A label, and text that comes from an event or a destination. That text is untrusted, so it is escaped when sent.
     pub(super) detail: Option<(&'static str, String)>,
     pub(super) advice: String,
 }
 
 impl Recipient {
+    /// The recipients in `[notify]`, and a stream's own `dead_webhook`, which is told only of dead events.
     pub(super) fn all(
         notify: Option<&NotifySection>,
         database: Database<'_>,
@@ -79,6 +81,8 @@ impl Recipient {
                     details[*label] = escape::line(text).into();
                 }
 
+                // PagerDuty matches a resolution to its incident by `dedup_key`. `key_of` is a stable hash, so a
+                // restarted relay computes the same key.
                 let body = json!({
                     "routing_key": key.expose_secret(),
                     "dedup_key": format!("postbox-{:016x}-{kind}", postbox_engine::key_of(outbox, stream)),

@@ -33,15 +33,17 @@ pub(crate) struct MonitoredStream {
     pub(crate) stream: Arc<str>,
     pub(crate) sink: &'static str,
     pub(crate) counters: Arc<StreamCounters>,
-    /// The history of each shard, and under `None` that of the stream as a whole.
+    /// What earlier readiness checks have seen of each shard, and under `None` of the stream as a whole.
     pub(super) histories: Mutex<BTreeMap<Option<i16>, History>>,
     pub(crate) heartbeat: Mutex<HeartbeatState>,
+    /// The delivery results that `telemetry` counts, while `counters` come from the engine.
     pub(crate) tally: Arc<Tally>,
     /// The last measured lag of each consumer group. A group whose measurement failed is absent.
     pub(crate) consumer_lag: Mutex<BTreeMap<String, Vec<ConsumerLag>>>,
     /// Unset with tenants, each of which has its own.
     pub(super) reporter: OnceLock<Arc<Reporter>>,
     pub(super) settings: StreamSettings,
+    /// The services that are notified of this stream's problems.
     pub(super) recipients: Vec<Recipient>,
 }
 
@@ -51,7 +53,7 @@ pub(crate) struct Monitor {
     pub(crate) source: Option<String>,
     /// `None` for a queue, for tenants, and for the in-memory source.
     pub(super) admin: Option<Arc<dyn Admin>>,
-    /// Set if the monitor stands for the outboxes of all tenants.
+    /// The state of each tenant. It is set if the monitor stands for the outboxes of all tenants.
     pub(crate) tenants: Option<Arc<Board>>,
     pub(crate) served: Vec<MonitoredStream>,
     pub(crate) queue: Option<Arc<Queue>>,
@@ -139,6 +141,7 @@ impl Observations {
 impl Monitor {
     /// Creates one monitor for each configured outbox and queue.
     pub(crate) fn all(service: &Service, streams: &[NamedStream], receivers: &[Arc<Receiver>]) -> Arc<[Monitor]> {
+        // The possible queues include those without a configured consumer, in which a stream looks for subscribers.
         let stores = [service.settings.databases(), service.settings.possible_queues()].concat();
         stores.into_iter().map(|database| Monitor::new(service, database, streams, receivers)).collect()
     }
@@ -146,6 +149,7 @@ impl Monitor {
     /// Creates the one monitor of a relay with tenants.
     pub(crate) fn of_tenants(settings: &Settings, tenants: &Tenants) -> Monitor {
         let database = settings.source_database();
+        // An outlet has the parts of a stream that all tenants share, including their combined counters.
         let served = Vec::from_iter(tenants.outlets().iter().filter_map(|(name, outlet)| {
             MonitoredStream::new(settings, database, name, outlet.totals.clone(), outlet.tally.clone())
         }));
@@ -188,6 +192,7 @@ impl Monitor {
             queue: database.is_queue.then(|| service.queue(database).ok()).flatten(),
             queue_sinks: all.iter().filter_map(|stream| stream.queues.clone()).collect(),
             receivers: receivers.cloned().collect(),
+            // `None` stands for `dead_webhook`, which is a stream's setting.
             consumer_recipients: Recipient::all(service.settings.notify.as_ref(), database, None),
             retention: database.section.retention,
             relay_name: service.settings.relay_name(),
@@ -243,6 +248,7 @@ pub(crate) struct HeartbeatState {
 
 impl HeartbeatState {
     /// The latency of the last heartbeat, or the age of a late heartbeat if that is greater.
+    /// Otherwise, a stalled stream would keep reporting its last good latency.
     pub(crate) fn duration(&self) -> Option<Duration> {
         let age_if_late = self.outstanding.map(|(since, _)| since.elapsed()).filter(|_| self.is_late());
         self.latency.max(age_if_late)

@@ -37,6 +37,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
         // The status comes last, because it is the query that notices a demoted primary and drops the connection.
         let poll = async {
             let pauses = if may_be_paused(monitor) { admin.pauses().await? } else { Vec::new() };
+            // `slots` are the replication slots of WAL sources.
             Ok::<_, SourceError>((pauses, admin.slots().await?, admin.poll_status().await?))
         };
         let result = tokio::time::timeout(POLL_TIMEOUT, poll).await;
@@ -81,6 +82,7 @@ pub(super) async fn run(monitor: &Monitor, admin: &dyn Admin) {
 
         let next_poll = Instant::now() + (elapsed * POLL_INTERVAL_FACTOR).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX);
         while Instant::now() < next_poll {
+            // A comparison is urgent after a new lease term, or while an awaited answer may still reveal a conflict.
             compare_destinations(monitor, admin, Reporter::is_urgent).await;
             tokio::time::sleep(CHECK_INTERVAL).await;
         }
@@ -111,6 +113,7 @@ fn may_be_paused(monitor: &Monitor) -> bool {
         served.is_some_and(|served| served.counters.membership().leading && !served.counters.is_paused_by_operator())
     };
     let streams = monitor.observations().streams;
+    // The list is empty before the first poll, when nothing is known yet.
     streams.is_empty() || !streams.iter().all(runs_here)
 }
 
@@ -123,6 +126,7 @@ fn log_standby(monitor: &Monitor, served: &MonitoredStream) -> bool {
     let Some(owner) = monitor.stream_status(&served.stream).and_then(|status| status.owner) else { return false };
 
     let name = &monitor.relay_name;
+    // On PostgreSQL's outbox, a random word follows the relay's name in the owner.
     let has_own_name = owner == *name || relay_of_postgres_owner(&owner) == name;
 
     let reason = if has_own_name {

@@ -35,6 +35,7 @@ pub(super) async fn run(monitor: &Monitor, board: &Board) {
 
         for subscription in &mut subscriptions {
             if !board.is_first_relay() {
+                // Another relay notifies now, so these sizes would be stale if this one became the first again.
                 subscription.reported.clear();
             } else if let Err(error) = subscription.check(&tenants).await {
                 tracing::warn!(stream = subscription.stream, %error, "could not send a notification, retrying");
@@ -53,11 +54,13 @@ impl Subscription<'_> {
 
         let worst = tenants.iter().max_by_key(|tenant| tenant.lag(Some(stream)));
         let lag = worst.map_or(Duration::ZERO, |tenant| tenant.lag(Some(stream)));
+        // Lag has the size 0 or 1, so a growing lag notifies only once. A reported lag must fall to half the limit to end.
         let is_late = self.recipient.is_late(lag, self.reported.get("lag") == Some(&1));
         let summary = format!("stream {stream} is {} behind", show_duration(Duration::from_secs(lag.as_secs())));
         self.report("lag", is_late.into(), summary, worst).await?;
 
         // The lag of an unreachable tenant is unknown, so the recipients of lag notifications get this one instead.
+        // An endless lag is late for exactly those recipients that have a `lag_max`.
         let is_failing = |tenant: &&Health| tenant.error.is_some() && self.recipient.is_late(Duration::MAX, false);
         let failing = tenants.iter().filter(is_failing).count() as u64;
         let first = tenants.iter().find(is_failing);

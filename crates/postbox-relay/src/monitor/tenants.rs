@@ -18,6 +18,7 @@ pub(super) async fn run(monitor: &Monitor, board: &Board) {
         let names = || monitor.served.iter().map(|served| &*served.stream);
         let reasons = Vec::from_iter(names().filter_map(|stream| reason_not_ready(stream, board, &tenants)));
 
+        // The metrics read retention errors from each shard's meter. `retention_is` sets or clears the error there.
         let retention_error = tenants.iter().find_map(|tenant| tenant.retention_error.as_ref());
         for (_, totals) in monitor.served.iter().flat_map(|served| served.counters.shards()) {
             totals.source().retention_is(retention_error.cloned());
@@ -34,7 +35,8 @@ pub(super) async fn run(monitor: &Monitor, board: &Board) {
     }
 }
 
-/// The sum of a stream's status in all tenants. The events of a paused stream count, but their age does not.
+/// The sum of a stream's status in all tenants. The events of a paused stream count, but their age does not, so that a
+/// deliberate pause does not look like a delay of the whole stream.
 fn total(stream: &str, tenants: &[Health]) -> StreamStatus {
     // An idle tenant has no lease holder, and needs none.
     let mut total = StreamStatus { stream: stream.into(), owner: Some("tenants".into()), ..StreamStatus::default() };
@@ -53,6 +55,7 @@ fn total(stream: &str, tenants: &[Health]) -> StreamStatus {
 
 /// Only a problem of all tenants makes the relay unready. One broken tenant must not block a deployment.
 fn reason_not_ready(stream: &str, board: &Board, tenants: &[Health]) -> Option<Reason> {
+    // The reason names no shards, and has no finding from a check of the database.
     let reason = |problem, error: Option<&str>| Some(Reason::new(stream, Vec::new(), problem, error, None));
 
     // The listing is the query or file that names the tenants.
@@ -63,9 +66,11 @@ fn reason_not_ready(stream: &str, board: &Board, tenants: &[Health]) -> Option<R
     }
 
     if tenants.iter().all(|tenant| tenant.error.is_some()) {
+        // An empty listing also gets here, and leaves the relay ready.
         return reason(Problem::SourceRefused, tenants.first()?.error.as_deref());
     }
 
+    // Only a tenant in its turn uses the sink, so the others say nothing about an outage.
     let mut running = tenants.iter().filter(|tenant| tenant.activity == Activity::Running);
     let outage = running.next()?.outages.get(stream)?;
     let affects_all = running.all(|tenant| tenant.outages.contains_key(stream));

@@ -38,7 +38,8 @@ pub(crate) fn shell_quote(name: &str) -> String {
 
 /// The time since the last process that declared the consumer stopped. `None` if one runs, or if SQL has declared it.
 pub(super) fn undeclared_for(consumer: &StoredConsumer, now: i64) -> Option<Duration> {
-    // A live worker or receiver also attends a consumer. `current` leaves out the declarations that have lapsed.
+    // A consumer is attended while a running process declares it, or a worker or receiver serves it. A declaration by SQL
+    // has no process that could stop. `current` leaves out the declarations that have lapsed.
     if consumer.is_attended() || consumer.current().any(|declaration| declaration.kind == DeclarerKind::Sql) {
         return None;
     }
@@ -75,6 +76,7 @@ pub(crate) fn ignored_events(consumer: &StoredConsumer, counts: &[(String, u64)]
     let counts = Vec::from_iter(counts.iter().map(|(event_type, count)| format!("{count} of {event_type:?}")));
 
     // A backfill reads the outbox, so it suits only a consumer that knows its events by the outbox's ids.
+    // `file()` has the options that a configuration file declared. They may take the id from a field of the message.
     let hint = match consumer.file().filter(|file| file.changes_ids) {
         None => format!("to deliver them, run `postbox consumers backfill {} --ignored`", shell_quote(name)),
         Some(_) => format!(
@@ -87,6 +89,7 @@ pub(crate) fn ignored_events(consumer: &StoredConsumer, counts: &[(String, u64)]
 }
 
 /// Reports repeated events that were stored as discarded, because the inbox cannot tell whether they are duplicates.
+/// The error of each such event contains the text `SET_ASIDE`, by which the hint selects them.
 pub(crate) fn set_aside(name: &str, count: u64) -> Option<Advice> {
     (count > 0).then(|| Advice {
         problem: format!(
@@ -100,6 +103,7 @@ pub(crate) fn set_aside(name: &str, count: u64) -> Option<Advice> {
     })
 }
 
+/// Reports events that the consumer's declaration asked for when they were written, but that never reached its queue.
 pub(crate) fn bypassed(name: &str) -> Advice {
     Advice {
         problem: format!(

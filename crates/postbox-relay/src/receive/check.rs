@@ -45,13 +45,16 @@ impl Receiver {
         let progress =
             async || self.store.queues.queue.progress(&self.name, topic, self.settings.origin()).await.ok().flatten();
         let stored = progress().await;
+        // Without a position, this subscription starts at the configured `begin`, as a new receiver's would.
         let has_read = false;
         let subscription = self.subscription(topic, has_read, stored.as_ref());
         let mut results = self.broker.diagnose(&subscription).await?;
 
+        // The notice is the receiver's last warning, if that is less than a day old.
         let mut warnings = Vec::from_iter(stored.as_ref().and_then(|stored| stored.notice.clone()));
         if let Some(stored) = stored.filter(|_| self.broker.log().is_some()) {
-            // A running receiver moves its group after it has raised the revision.
+            // A running receiver moves its group after it has raised the revision. If the revision changes meanwhile, the
+            // group was compared with an outdated position, so the result is dropped.
             let opening = self.broker.open(&subscription).await?.opening();
             if progress().await.is_some_and(|now| now.revision == stored.revision) {
                 if opening.is_group_ahead {
@@ -96,6 +99,7 @@ impl Receiver {
         )))
     }
 
+    /// Describes how the topic's newest messages would be read, without storing them.
     async fn samples(
         &self,
         log: &dyn Log,
@@ -106,6 +110,7 @@ impl Receiver {
         let rules = self.rules(&subscription.topic, self.settings.recognition.unwrap_or(stored));
 
         let batch = Vec::from_iter(log.recent(subscription, SAMPLES).await?.into_iter().map(Fetched::Message));
+        // A translation is a message's body as the schema registry decodes it, if there is a registry.
         let translations = self.translate(&batch, rules).await?;
         warnings.extend(self.recognition_warning(&batch, &translations, rules));
 

@@ -52,6 +52,7 @@ impl Handover {
         }
     }
 
+    /// Runs before each lease term, because another relay may have set the mark since the last one.
     pub(super) fn begin(&self) {
         self.is_finished.store(false, Relaxed);
         self.has_marked.store(false, Relaxed);
@@ -79,6 +80,7 @@ impl Handover {
             return Err(SourceError::new(SourceErrorKind::Unavailable, message));
         }
 
+        // `true` keeps the subscriptions. For a marked stream, `take_back` has ended them instead.
         if !was_marked && inherited(&roster).next().is_some() {
             let roster = &roster;
             self.queues.call(|session| async move { decide_inherited(&session.link, roster, true).await }).await?;
@@ -133,6 +135,8 @@ impl Handover {
             return Err(error);
         }
 
+        // Only a configured `sink = "queue"` takes the stream back by itself. Without a configured sink, the operator
+        // must run `postbox consumers take-back`.
         if running.is_empty() && self.is_holder(&mark) && !self.settings.stream[MAIN_STREAM].sink_is_implicit {
             let settings = self.settings.clone();
             let route = self.route.clone();
@@ -143,6 +147,7 @@ impl Handover {
             });
         }
 
+        // `finish` runs inside a send, which should report why it waits before it times out.
         let wait_max = (self.settings.relay.send_timeout / 2).min(SEARCH_TIMEOUT);
         match timeout(wait_max, running.join_next()).await {
             Ok(Some(ended)) => ended.unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic())),
@@ -159,6 +164,8 @@ impl Handover {
 
         let search = async {
             let history = History::open(&self.settings, MAIN_STREAM, self.route.clone()).await?;
+            // A live receiver brings its consumer the events from the broker. `owed` lists the events that a consumer
+            // has asked for and never received.
             for consumer in roster.consumers.iter().filter(|consumer| !consumer.has_live_receiver) {
                 if !history.owed(consumer, roster).await?.is_empty() {
                     self.queues.warn_once(advice::bypassed(&consumer.name).to_string());
@@ -167,7 +174,7 @@ impl Handover {
             Ok(())
         };
 
-        // The declarations are not renewed meanwhile.
+        // The loop that calls `maintain` also renews the declarations, so a slow search must not hold it up.
         let searched = timeout(SEARCH_TIMEOUT, Box::pin(search)).await.unwrap_or(Ok(()));
         *next_search = started + started.elapsed() * SEARCH_COST_FACTOR;
         searched
@@ -188,6 +195,7 @@ pub(crate) async fn take_back(history: &History, mark: &Mark, report: impl Fn(&s
 
     for consumer in roster.consumers.iter().filter(|consumer| consumer.gets(MAIN_STREAM)) {
         let name = &consumer.name;
+        // If the inbox has the events under other ids than the outbox, it cannot show which ones are missing.
         if !keeps_ids(consumer) {
             report(&format!(
                 "consumer {name} may lack events that its broker still holds; hint: run its receiver until `postbox \

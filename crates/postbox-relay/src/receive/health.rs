@@ -12,6 +12,7 @@ pub(crate) enum ReceiverProblem {
     Starting,
     Database(String),
     Broker(String),
+    /// The consumer's queue is full.
     Full(String),
 }
 
@@ -19,7 +20,7 @@ pub(crate) enum ReceiverProblem {
 pub(super) struct Health {
     /// Whether the receiver has acquired the lease, or has seen another one hold it.
     pub(super) has_started: bool,
-    /// By the task that failed, because a renewal can succeed while every batch fails.
+    /// The current error of each task. They are separate, because a lease renewal can succeed while every batch fails.
     pub(super) database_errors: BTreeMap<String, String>,
     /// The message to report while the queue is full.
     pub(super) full: Option<String>,
@@ -31,6 +32,7 @@ pub(super) struct Health {
 pub(super) struct TopicHealth {
     pub(super) is_open: bool,
     pub(super) error: Option<String>,
+    /// The number of messages that wait in the broker, if it is known.
     pub(super) backlog: Option<u64>,
 }
 
@@ -45,6 +47,7 @@ impl Health {
         let of_database = self.database_errors.iter().find(|(other, _)| Some(other.as_str()) != task);
         let of_database = of_database.map(|(_, error)| ReceiverProblem::Database(error.clone()));
 
+        // `Starting` comes last, because it would hide the error that keeps a receiver from starting.
         of_database
             .or_else(of_broker)
             .or(self.full.clone().map(ReceiverProblem::Full))
@@ -60,6 +63,7 @@ impl Health {
             }
         });
 
+        // The total is unknown if any topic's backlog is.
         Report { error, backlog: self.topics.values().map(|topic| topic.backlog).sum() }
     }
 }

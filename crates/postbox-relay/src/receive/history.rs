@@ -81,6 +81,7 @@ impl History {
             let written_at = written_at.unwrap_or_default();
 
             let has_type = types.is_none_or(|types| types.iter().any(|name| name == event.event_type()));
+            // `has_topic` also tries the topics that other declarations' routes give the event.
             let is_wanted =
                 has_type && target.wants(&message) && target.has_topic(&message, |topic| selects(topic, written_at));
             if is_wanted && !is_heartbeat(event.aggregate_type(), event.event_type()) {
@@ -134,16 +135,19 @@ impl History {
             return Ok(Vec::new());
         };
 
-        // Before these times, an event's absence from the inbox proves nothing, or is what the operator wanted.
+        // Ids from before `retained_from` or the horizon may have expired, so their absence from the inbox proves nothing.
+        // `moved_at` is when an operator last moved the consumer's position on purpose, or when its events got other ids.
         let memory = self.link.memory(&consumer.name).await?;
         let since = (declared_at - COMMIT_MARGIN_US).max(memory.retained_from).max(memory.moved_at);
         let since = since.max(self.link.horizon(&consumer.name).await?.unwrap_or_default());
         let selection = Selection { since: Some(Moment::At(since)), ..Selection::default() };
 
         let target = Target::stored(&self.settings, consumer, MAIN_STREAM, roster)?;
+        // An event within the margin predates every declaration, so it counts as written at the time of the first.
         let mut entries =
             self.list(&target, &selection, |topic, time| was_declared(consumer, topic, time.max(declared_at))).await?;
 
+        // Here, a receipt says that the consumer has applied, queued or ignored an event.
         let event_ids = Vec::from_iter(entries.iter().map(|entry| entry.id));
         let receipts = self.link.receipts(&consumer.name, &event_ids).await?;
 
@@ -184,6 +188,7 @@ pub(crate) fn keeps_ids(consumer: &StoredConsumer) -> bool {
     consumer.declarations.iter().all(|declaration| !declaration.options.changes_ids)
 }
 
+/// Whether a declaration that was in force at `time` asked for this topic of the stream `main`.
 fn was_declared(consumer: &StoredConsumer, topic: &str, time: i64) -> bool {
     let was_current = |it: &&Declaration| (it.first_at..it.lapsed_at.unwrap_or(i64::MAX)).contains(&time);
     let mut current = consumer.declarations.iter().filter(was_current);

@@ -23,7 +23,8 @@ const INSPECTION_INTERVAL: Duration = Duration::from_secs(5);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// The messages of each batch that a legacy consumer also reads by the new rules, until it has warned.
+/// A consumer with legacy `recognition` gets one warning if the current rules would give a message another id or order.
+/// Until then, this many messages of each batch are decoded both ways.
 const COMPARED_MESSAGES: usize = 32;
 
 pub(super) struct Pump<'a> {
@@ -37,7 +38,7 @@ pub(super) struct Pump<'a> {
     /// Whether a message's id and order follow the current rules, or the legacy ones of release 0.3.0.
     recognition: Recognition,
     has_warned_of_recognition: bool,
-    /// `None` if the queue stores no positions yet.
+    /// `None` if the consumer's database lacks the migration that stores positions.
     revision: Option<i64>,
     /// The broker's position after the last stored batch.
     position: Option<String>,
@@ -96,6 +97,7 @@ impl<'a> Pump<'a> {
                 End::Stopped => return Ok(()),
                 End::LeaseLost => return Err(LeaseLost),
                 End::PositionChanged => {
+                    // A batch is also refused after the lease was lost. The renewal tells the two cases apart.
                     self.receiver.renew(self.term).await?;
                     tracing::info!(consumer = %self.receiver.name, topic = self.topic, "the stored position has changed");
                 }
@@ -120,16 +122,20 @@ impl<'a> Pump<'a> {
         }
     }
 
+    /// Opens one reader, and pumps its messages until it must be closed.
     async fn read(&mut self) -> Result<std::convert::Infallible, End> {
         let Pump { receiver, term, topic, .. } = *self;
-        // RabbitMQ ends a long pause by closing the channel, and would count another delivery for each new one.
+        // No reader opens while the queue is full. RabbitMQ would close its paused channel, and count another delivery for
+        // each new one. This loop does not spin, because `has_room` waits between its counts.
         while !self.has_room().await? {
             receiver.topic_health(topic, |health| health.error = None);
         }
 
         self.recognition = self.query(|| receiver.store.call(|inlet| async move { inlet.recognition().await })).await?;
         let progress = self.progress().await?;
+        // The setting `begin` applies only if no receiver has read the topic yet.
         let mut subscription = receiver.subscription(topic, term.has_read(topic), progress.as_ref());
+        // If the database cannot store positions, the new reader continues from the position in memory.
         if progress.is_none() && self.revision.is_none() {
             subscription.position = self.position.clone();
         }
@@ -155,6 +161,7 @@ impl<'a> Pump<'a> {
     /// group, after which they could not be detected again.
     async fn start(&mut self, reader: &mut dyn Reader, progress: Option<&TopicProgress>) -> Result<(), End> {
         let mut opening = reader.opening();
+        // A broker that can rewind delivers again whatever a restored database has lost. On the others, that is a gap.
         if !reader.can_rewind() {
             opening.gaps.extend(progress.and_then(|progress| self.lost_commits(progress)));
         }
@@ -170,7 +177,8 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    /// Only the receiver that was active during a failover knows whether that has lost anything.
+    /// Describes the gap if the database may have lost batches. A receiver that has held the lease since its last commit can
+    /// tell from the revision. Any other must assume a loss after a restore or a failover.
     fn lost_commits(&self, progress: &TopicProgress) -> Option<String> {
         let finding = match self.receiver.commits().get(self.topic) {
             Some(last) if last.revision > progress.revision => "has lost commits",
@@ -191,7 +199,8 @@ impl<'a> Pump<'a> {
         let mut is_acknowledged = true;
 
         loop {
-            // A full queue still takes what the broker has already sent. Without an acknowledgement, it sends no more.
+            // A congested reader has more on its way than it may buffer, and the broker would disconnect it for
+            // pausing. So even a full queue takes those messages. Without an acknowledgement, the broker sends no more.
             let has_room = self.has_room().await?;
             if has_room || reader.is_congested() {
                 let batch = self.unless_stopped(with_broker_timeout(reader.fetch())).await??;
@@ -221,7 +230,8 @@ impl<'a> Pump<'a> {
             return Err(End::PositionChanged);
         }
 
-        // This records that a failover has lost nothing.
+        // The revision matches, so a failover has lost nothing. An empty batch rewrites the topic's row in the new database,
+        // so that the next receiver reports no gap.
         if progress.is_some_and(|progress| progress.is_from_other_database) {
             self.store(Vec::new(), self.position.clone()).await?;
         }
@@ -335,6 +345,7 @@ pub(super) async fn with_broker_timeout<T>(call: impl Future<Output = Result<T, 
     timeout(BROKER_TIMEOUT, call).await.unwrap_or_else(timed_out)
 }
 
+/// `Skipped` is a dead event that does not block its aggregate. `SetAside` is stored as discarded, and so is not dead.
 fn dead_reason(event: &QueueEvent) -> Option<&str> {
     match &event.fate {
         Fate::Dead(reason) | Fate::Undecodable(reason) | Fate::Skipped(reason) => Some(reason),

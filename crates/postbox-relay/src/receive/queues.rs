@@ -42,6 +42,7 @@ pub(crate) struct Queues {
     /// The name of the database's source.
     pub(crate) source: Option<String>,
     pub(super) own: Vec<OwnDeclaration>,
+    /// How far back to look for events that a consumer has ignored.
     retention: Duration,
     session: Mutex<Option<Arc<Session>>>,
     state: std::sync::Mutex<State>,
@@ -92,6 +93,7 @@ impl Queues {
     ) -> Result<T, SourceError> {
         let mut slot = self.session.lock().await;
         let call = async {
+            // A borrowed link is the relay's state connection, which refuses to store events or to run slow statements.
             let session = match slot.take().filter(|session| !session.link.is_closed() && !session.link.is_borrowed()) {
                 Some(session) => session,
                 None => Session::new(Link::open(&self.queue).await?),
@@ -128,6 +130,7 @@ impl Queues {
             *slot = Link::borrow_from_relay(&self.queue).map(Session::new);
         }
 
+        // Any error is retried below on a connection of this queue's own. A new declaration, for example, needs one.
         if let Some(session) = slot.take_if(|session| session.link.is_borrowed())
             && let Ok(result) = Box::pin(work(session.clone())).await
         {
@@ -150,6 +153,7 @@ impl Queues {
 
     /// The roster, which may be some seconds old. Its guard tells whether it still holds.
     pub(super) async fn roster(&self) -> Result<Arc<Roster>, SourceError> {
+        // `maintain` refreshes the roster once per interval. The second interval allows for a renewal that is late.
         let is_recent = self.state().renewed_at.is_some_and(|at| at.elapsed() < 2 * RENEWAL_INTERVAL);
 
         match self.last_roster().filter(|_| is_recent) {
@@ -166,6 +170,7 @@ impl Queues {
         }
 
         match self.roster().await {
+            // A refusal after a successful read stays an error, because known consumers would otherwise miss their events.
             Err(error) if is_unread && error.kind == SourceErrorKind::Refused => {
                 tracing::warn!("the consumers in the stream's own database get no events: {error}");
                 self.state().is_unreadable = true;
@@ -221,13 +226,19 @@ impl Queues {
             let name = &consumer.name;
             let is_own = self.own.iter().any(|own| own.consumer == *name);
 
+            // A rename matters only while this process or a worker still uses the old name.
             if let Some(new_name) = consumer.renamed_to.as_ref().filter(|_| is_own || consumer.has_live_worker) {
                 self.warn_once(advice::renamed(name, new_name).to_string());
             }
+            // The time counts from the end of the last declaration's own lifetime, so it needs no allowance for
+            // `TENANT_LIFETIME`.
             if advice::undeclared_for(consumer, roster.now).is_some_and(|time| time > ABANDONED_LIFETIMES * LIFETIME) {
                 self.warn_once(advice::abandoned(name).to_string());
             }
 
+            // `listed_types` are the event types that the consumer wants. For each new list, `passed_over` counts the
+            // events of those types that it ignored earlier. A retired consumer was removed, renamed or unsubscribed,
+            // and wants none.
             let has_new_types = self.state().warned.insert(format!("{name}: {:?}", consumer.listed_types));
             if has_new_types && !consumer.is_retired() {
                 let count =
@@ -250,8 +261,9 @@ impl Queues {
         }
     }
 
-    /// Records that this process no longer declares its consumers, so that the next release need not wait for that.
+    /// Ends this process's declarations now, so that the application's next release need not wait until they expire.
     pub(crate) async fn withdraw(&self) {
+        // A send can still renew the declarations through `roster`. With a lifetime of zero, that does not revive them.
         self.state().lifetime = Duration::ZERO;
 
         if !self.own.is_empty() && self.last_roster().is_some_and(|roster| roster.has_declarations()) {

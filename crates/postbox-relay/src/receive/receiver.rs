@@ -26,6 +26,7 @@ use uuid::Uuid;
 
 /// The longest wait before a standby asks for the lease again, and before a failed call is repeated.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest time between two renewals of the lease. The imported `RENEWAL_INTERVAL` is that of the declaration.
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// The name under which the lease's errors are kept, beside those of the topics.
@@ -45,7 +46,8 @@ pub(crate) struct Receiver {
     commits: Mutex<HashMap<String, Commit>>,
 }
 
-/// The last checkpoint that this process has stored.
+/// The last checkpoint that this process has stored. Each stored batch raises the topic's `revision` by one, so a lower
+/// revision in the database shows that it has lost commits.
 #[derive(Clone, Copy)]
 pub(super) struct Commit {
     pub(super) term: Uuid,
@@ -77,6 +79,7 @@ impl Receiver {
         for topic in &section.topics {
             broker.validate_topic(topic).map_err(|problem| invalid(".topics", &problem))?;
         }
+        // Only a broker that keeps a log, such as Kafka, has consumer groups and positions.
         if broker.log().is_none() && (section.group.is_some() || section.begin == Begin::Now) {
             let problem =
                 format!("{} delivers whatever the queue holds, so `group` and `begin` do not apply", section.origin());
@@ -129,6 +132,7 @@ impl Receiver {
             () = Box::pin(self.stand_by_and_lead(stopped)) => {}
             () = Box::pin(declare) => {}
         }
+        // This ends the declaration now, so that the next release need not wait until it expires.
         queues.withdraw().await;
     }
 
@@ -137,6 +141,7 @@ impl Receiver {
         let mut grace_until = Instant::now();
         while !*stopped.borrow() {
             let id = Uuid::now_v7();
+            // During that time, this receiver takes a lease that was released, but not one that has merely expired.
             let only_released = Instant::now() < grace_until;
             let acquire = self
                 .store
@@ -156,6 +161,7 @@ impl Receiver {
                         tracing::info!(consumer = %self.name, "standing by: another receiver holds the lease");
                     }
                 }
+                // A receiver that has never reached the database has seen no holder to wait for.
                 None if self.health().has_started => grace_until = Instant::now() + self.lease,
                 None => {}
             }
@@ -202,6 +208,8 @@ impl Receiver {
         loop {
             sleep(RENEWAL_INTERVAL_MAX.min(self.lease / 3)).await;
 
+            // `decode_again` handles undecodable messages that an operator has retried. A database error does not end the
+            // term, because the lease fences every batch that a pump stores.
             let is_held = async { Ok(self.extend_lease(term).await? && self.decode_again(term).await?) };
             if self.note(LEASE_TASK, is_held.await) == Some(false) {
                 return LeaseLost;
@@ -217,6 +225,7 @@ impl Receiver {
     /// Returns whether the lease is still held.
     async fn extend_lease(&self, term: &Term) -> Result<bool, SourceError> {
         let topics = &locked(&term.topics).clone();
+        // If this renewal stores the report, the error of the previous renewal is over.
         let report = &self.health().report_without(LEASE_TASK);
         self.store.call(|inlet| async move { inlet.renew(term.id, self.lease, topics, report).await }).await
     }
@@ -232,6 +241,8 @@ impl Receiver {
         self.renew(term).await
     }
 
+    /// `begin` applies only to a topic that no receiver has read yet. `progress` is `None` if the consumer's database is not
+    /// migrated yet, and so cannot store a position.
     pub(super) fn subscription(&self, topic: &str, has_read: bool, progress: Option<&TopicProgress>) -> Subscription {
         let start = match self.settings.begin {
             _ if has_read => Start::Resume,
@@ -246,11 +257,14 @@ impl Receiver {
             position: progress.and_then(|progress| progress.position.clone()),
             stores_position: progress.is_some(),
             batch_max: self.settings.batch_max,
+            // A message that is too large for an event is still fetched up to this size. A larger one leaves a gap in a log.
             message_bytes_max: self.settings.event_bytes_max + EXCESS_BYTES_MAX,
+            // A broker that uses a timer keeps a crashed receiver's messages reserved for this long.
             reservation: self.lease,
         }
     }
 
+    /// `recognition` is the consumer's stored choice of rules for finding an event's fields in a message.
     pub(super) fn rules<'a>(&'a self, topic: &'a str, recognition: Recognition) -> Rules<'a> {
         Rules { settings: &self.settings, recognition, topic }
     }

@@ -20,12 +20,13 @@ const COUNT_INTERVAL_FULL: Duration = Duration::from_millis(250);
 /// After a slow count, delivery waits at most this long for the next one.
 const COUNT_INTERVAL_MAX: Duration = Duration::from_secs(5);
 
-/// Above every limit that can be configured.
+/// Above every limit that can be configured, so it forces a count. It is halved so that `add` cannot overflow.
 const NOT_COUNTED: u64 = u64::MAX / 2;
 
 pub(super) struct Room {
-    /// The last count, plus the events stored since then.
+    /// The last count, plus the events stored since then. It ignores what workers have removed, so it overestimates.
     size_bound: AtomicU64,
+    /// The earliest time of the next count. It stays locked during a count, so that concurrent callers can use the result.
     next_count: Mutex<Instant>,
 }
 
@@ -50,6 +51,8 @@ impl Room {
 
         tokio::time::sleep_until(*next_count).await;
         let started = Instant::now();
+        // The inlet is the database handle that stores this consumer's events. It stops counting at `limit`, so the size of
+        // a full queue remains unknown.
         let size = queues.with_inlet(target, |inlet| async move { inlet.size(limit).await }).await?;
         let has_room = size < limit;
         self.size_bound.store(if has_room { size } else { NOT_COUNTED }, Relaxed);
@@ -61,7 +64,8 @@ impl Room {
     }
 }
 
-/// Why reading pauses while there is no room.
+/// Why reading pauses while there is no room. Early events wait for a lower sequence number, which cannot arrive while
+/// reading is paused, so more workers would not help.
 pub(super) fn full_message(consumer: &str, events_max: u64) -> String {
     format!(
         "the queue of consumer {consumer} is full, with {events_max} events; hint: start more workers, retry or discard \

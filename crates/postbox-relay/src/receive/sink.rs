@@ -76,6 +76,7 @@ impl QueueSink {
         fallback: Option<Arc<dyn Connector>>,
     ) -> Result<QueueSink, Failure> {
         let configured = Vec::from_iter(settings.consumers_fed_by(stream));
+        // This is the queue in the stream's own database. Consumers can subscribe there without a file, but only to `main`.
         let beside = settings.queue_beside(stream);
         if configured.is_empty() && (stream != MAIN_STREAM || beside.is_none()) {
             return Err(Failure::usage(format!("stream.{stream}.sink is \"queue\", but no consumer reads it")).remedy(
@@ -96,6 +97,8 @@ impl QueueSink {
         Ok(QueueSink(Arc::new(Shared {
             stream: stream.into(),
             fills_queues: settings.fills_queues(stream),
+            // `needs_no_file` means that a relay without a configuration file would serve the same consumers. The stream's
+            // own database then has a queue, which comes first in `databases`.
             handover: settings.needs_no_file(stream).then(|| Handover::new(&settings, &databases[0], route)),
             settings,
             databases,
@@ -119,6 +122,7 @@ impl QueueSink {
     /// keeps no connection for that.
     pub(crate) async fn maintain(&self, counters: &StreamCounters, stop: impl Future<Output = ()>) {
         let Shared { databases, handover, .. } = &*self.0;
+        // Short calls may use the relay's existing connection instead of opening another.
         for queues in databases {
             queues.allow_borrowing();
         }
@@ -142,6 +146,8 @@ impl QueueSink {
             () = stop => {}
             () = Box::pin(renew) => {}
         }
+
+        // Withdrawing the declarations saves the next release from waiting until they expire.
         join_all(databases.iter().map(|queues| queues.withdraw())).await;
     }
 }
@@ -157,6 +163,7 @@ impl Shared {
         let has_consumers = deliveries.iter().any(|delivery| !delivery.batches.is_empty());
         let outcomes = distribute(batch, &mut deliveries);
 
+        // Even an empty delivery confirms its roster, because a consumer may have been added since it was read.
         for delivery in &deliveries {
             if !self.store(delivery).await? {
                 return Ok(None);
@@ -222,6 +229,8 @@ impl Shared {
         // A stored batch has tested the roster's guard, which saves a query.
         let has_passed_guard = is_confirmed && problem.is_none();
         let is_current = has_passed_guard || queues.confirm(roster).await.map_err(unavailable)?;
+
+        // A failed guard also makes the inlet store nothing. So a problem counts only if the roster is still current.
         match problem {
             Some(problem) if is_current => Err(SendError::new(SendErrorKind::Unavailable, problem)),
             _ => Ok(is_current),
@@ -265,6 +274,7 @@ fn add(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendErr
         }
     }
 
+    // Reporting success would lose an event that nobody has stored. It is retried instead, and uses no attempt.
     if decoded.is_empty() {
         return Err(unread_topic(&message.destination));
     }

@@ -14,9 +14,11 @@ use std::sync::Arc;
 use uuid::Uuid;
 
 pub(super) struct Store {
+    /// Connects to the consumer's database, keeps the consumer declared there, and caches the roster.
     pub(super) queues: Arc<Queues>,
     consumer: String,
     settings: ReceiveSettings,
+    /// Estimates the queue's size, to enforce `events_max`.
     room: Room,
 }
 
@@ -44,6 +46,7 @@ impl Store {
         checkpoint: Option<Checkpoint<'_>>,
         events: &[QueueEvent],
     ) -> Result<bool, SourceError> {
+        // The batch is counted even if it is refused. An estimate that is too high only makes `Room` count the queue sooner.
         self.room.add(events.len());
 
         loop {
@@ -51,7 +54,8 @@ impl Store {
             let store = |inlet: Arc<Inlet>| async move { inlet.store(term, checkpoint, events).await };
 
             let is_stored = self.queues.with_inlet(&self.target(&roster)?, store).await?;
-            // A changed roster also refuses the batch, which is then tried again with the new one.
+            // A changed roster also refuses the batch. `confirm` then returns false, and the next round reads the new
+            // roster.
             if is_stored || self.queues.confirm(&roster).await? {
                 return Ok(is_stored);
             }
@@ -67,6 +71,8 @@ impl Store {
         full_message(&self.consumer, self.settings.events_max)
     }
 
+    /// Returns the consumer's current name and policy, and fails if the consumer was renamed.
+    ///
     /// Only a receiver with the new name reads for a renamed consumer, because the name is also its broker's group.
     fn target(&self, roster: &Roster) -> Result<Target, SourceError> {
         let target = Target::new(&self.consumer, &self.settings, roster);

@@ -34,9 +34,11 @@ impl Target {
     pub(crate) fn new(name: &str, settings: &ReceiveSettings, roster: &Roster) -> Target {
         let name = roster.get(name).and_then(|stored| stored.renamed_to.as_deref()).unwrap_or(name);
 
+        // The guard is an SQL condition that keeps a batch from being stored once the roster has changed.
         let mut policy = Policy { guard: roster.guard.clone(), ..settings.policy() };
         if roster.has_declarations() {
             policy.event_types = roster.get(name).and_then(StoredConsumer::event_types);
+            // Only a queue without declarations needs the inlet to register the consumer.
             policy.must_register = false;
         }
         Target { name: name.into(), settings: settings.clone(), policy, other_routes: Vec::new() }
@@ -78,6 +80,7 @@ impl Target {
 }
 
 fn other_routes(own: &Settings, consumer: &StoredConsumer, stream: &str) -> Result<Vec<Route>, SourceError> {
+    // A declaration's topics are names that its own routes produce. Without topics it takes everything, whatever the routes.
     let with_topics = consumer.current().filter(|declaration| !declaration.options.topics.listed().is_empty());
     let declared = with_topics.filter_map(|declaration| declaration.options.routes.get(stream));
 
@@ -112,6 +115,7 @@ pub(crate) fn targets(
         }
     }
 
+    // The file's consumers are served even if the roster did not yield them, for example in another database.
     for (name, section) in settings.consumers_fed_by(stream) {
         let is_in_file = section.provenance == Provenance::File && section.source.as_deref() == source;
         let target = Target::new(name, section, roster);
@@ -131,7 +135,8 @@ fn is_served(settings: &Settings, stream: &str, consumer: &StoredConsumer, roste
         return consumer.gets(stream) && consumer.declares_stream(stream);
     }
 
-    // With an earlier release, a file left out the subscribers that it did not name. `Handover` decides about those.
+    // With an earlier release, a file that set `sink` left out the subscribers that it did not name. The module `handover`
+    // decides about those.
     let may_be_left_out = !section.sink_is_implicit && (consumer.is_inherited() || !roster.has_declarations());
     // The option is `postbox run --consumer`.
     let is_requested = own.is_some_and(|own| own.provenance == Provenance::Option);
@@ -155,6 +160,7 @@ fn fetched(message: &Message) -> Fetched {
         headers,
         body: message.body().map(<[u8]>::to_vec),
         position: Some(message.id_text()),
+        // From this time, the queue tells whether the inbox may have forgotten a replayed event's id.
         repeat_of: (event.replay() > 0).then(|| event.created_at()),
         ..Incoming::default()
     })

@@ -6,6 +6,7 @@
 //! The horizon is the time up to which the inbox has deleted the consumer's ids, and so cannot recognize duplicates.
 //!
 //! The roster is the database's list of consumers, and a declaration in it says which events a consumer wants.
+//! `self.link` is the connection to the queue's database. A `Receipt` here says what became of an event that arrived there.
 
 use super::error::Error;
 use super::membership::Membership;
@@ -77,6 +78,8 @@ impl Membership<'_> {
         let name = &request.consumer;
         let (stream, target) = self.target(request)?;
 
+        // The pause and the reservation precede the declaration, which lets new events arrive. Those are then queued behind
+        // the reserved ids, and no worker takes them early.
         self.link.create(name).await?;
         self.pause(name).await?;
         let mut next_id = self.link.reserve_ids(name).await?;
@@ -94,7 +97,8 @@ impl Membership<'_> {
             let missing = events.iter().filter(|event| plan.missing.contains(&event.event_id));
             store_history(&self.link, &target, &Vec::from_iter(missing.cloned())).await?;
 
-            // With sequence order, the events' own numbers decide.
+            // Queued events are renumbered too, so that missing ones can go between them. With sequence order, the events'
+            // own numbers decide.
             if !events.is_empty() && !target.policy.requires_sequence {
                 self.link.reorder(name, &events, next_id).await?;
                 next_id += events.len() as i64;
@@ -127,6 +131,7 @@ impl Membership<'_> {
             ));
         }
 
+        // Only a section in the file can name other streams. A subscriber gets its events from the main stream.
         let configured = settings.receive.get(name).filter(|section| section.provenance == Provenance::File);
         let mut streams = configured.map_or(vec![MAIN_STREAM], |section| settings.streams_reaching(section));
         streams.retain(|stream| request.selection.stream.as_ref().is_none_or(|only| only == stream));
@@ -135,6 +140,7 @@ impl Membership<'_> {
             return Err(Error::invalid(format!("consumer {name} gets several streams"), hint));
         }
 
+        // `queue_beside` is the stream's own database, if that can have a queue.
         let shares_database =
             |stream: &str| settings.queue_beside(stream).is_some_and(|it| it.name == self.database.name);
         let is_readable = |stream: &&str| settings.queue_beside(stream).is_some_and(|it| it.is_own_outbox());
@@ -160,8 +166,9 @@ impl Membership<'_> {
         Ok((stream.into(), target))
     }
 
-    /// A relay may have delivered events to the other consumers that it has not recorded as published yet. If it stops
-    /// first, the next relay sends them again.
+    /// Waits until the events from before this call are settled. A relay may have delivered some to the other consumers
+    /// only, and not yet recorded them as published. A shard without an owner needs no wait, because its next relay sends
+    /// them again.
     async fn wait_for_stream(&self, stream: &str) -> Result<(), Error> {
         let settings = &self.service.settings;
         let admin = self.service.admin(settings.database_of(&settings.stream[stream]))?;
@@ -172,8 +179,10 @@ impl Membership<'_> {
             let shards = admin.poll_status().await?;
             let mut owned = shards.iter().filter(|shard| shard.stream == stream && shard.owner.is_some());
 
+            // An event that is older than the wait was written before it began.
             let is_behind = owned.any(|shard| shard.oldest_pending.is_some_and(|age| age >= waited));
             let is_paused = admin.pauses().await?.iter().any(|pause| pause.stream == stream);
+            // A paused stream never catches up. Within one lease, its relay has seen the pause or lost the lease.
             let has_stopped = is_paused && waited > settings.relay.lease;
             if !is_behind || has_stopped {
                 return Ok(());
@@ -194,6 +203,7 @@ impl Membership<'_> {
         let name = &target.name;
         let since = request.selection.since.map(|since| Moment::At(since.micros(self.roster.now)));
         let selection = Selection { since, stream: None, ..request.selection.clone() };
+        // The closure could filter further by topic and time, which a backfill does not need.
         let entries = Box::pin(history.list(target, &selection, |_, _| true)).await?;
         let receipts = self.link.receipts(name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
 
@@ -223,7 +233,9 @@ impl Membership<'_> {
         Ok(plan)
     }
 
-    /// Deletions by an operator or an older schema record no horizon. Without one, this checks whether the inbox has lost ids.
+    /// Deletions by an operator or an older schema record no horizon. Without one, this checks whether the inbox has lost
+    /// ids, and then uses the start of its retention. That check reads the whole inbox, so it runs only if an event is
+    /// that old.
     async fn horizon(&self, name: &str, entries: &[Entry]) -> Result<Option<i64>, Error> {
         if let Some(horizon) = self.link.horizon(name).await? {
             return Ok(Some(horizon));

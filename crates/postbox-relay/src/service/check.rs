@@ -35,6 +35,7 @@ pub(super) fn destination_of(route: &Route, sample: &RoutingSample) -> Option<St
 /// `None` if the routes ignore or refuse the event.
 fn routed_to(route: &Route, parts: &EventParts<'_>) -> Option<String> {
     let event = Event::new(parts);
+    // `false` says that this is not a replay.
     let routed = route.message(&event, false).ok()?;
     routed.map(|message| message.destination.to_string())
 }
@@ -77,6 +78,8 @@ impl CheckReport {
 impl Service {
     pub(crate) async fn check(&self) -> CheckReport {
         let mut report = CheckReport::default();
+        // `blocking` runs a function of the settings on another thread, because it reads files. These two read the
+        // event schemas.
         report.add(self.blocking(Validator::load).await.map(|_| Vec::new()).map_err(Failure::from));
         report.findings.extend(self.blocking(check_unused_schemas).await);
 
@@ -113,6 +116,7 @@ impl Service {
             report.add(self.check_queue(queue).await);
         }
 
+        // A consumer that streams feed directly has no broker.
         for (name, _) in self.settings.receive.iter().filter(|(_, consumer)| !consumer.is_fed_by_streams()) {
             report.add(self.check_broker(name).await);
         }
@@ -148,10 +152,13 @@ impl Service {
         report
     }
 
-    /// Only warns, because overdue rows keep no event from being delivered.
+    /// Looks for expired inbox ids, receipts and queue records that were not deleted. It only warns, because such rows
+    /// keep no event from being delivered.
     async fn check_expiry(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
 
+        // `schemas` lists each database once, whether it has an outbox, a queue or both. The filter drops MongoDB and
+        // DynamoDB.
         for database in self.settings.schemas().into_iter().filter(|it| it.product_without_sql().is_none()) {
             let warnings = Box::pin(expiry::check(&database.location())).await.unwrap_or_else(|error| {
                 vec![Finding { ok: true, what: format!("warning: expiry was not checked: {error}"), remedy: None }]
@@ -164,13 +171,14 @@ impl Service {
     async fn check_source(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let admin = self.admin(database)?;
         let mut findings = admin.check().await;
-        // postbox's own log checks its whole schema itself, and a source without SQL has no schema.
+        // `objects::check` verifies postbox's SQL schema. `admin.check` has done that for the own outbox on PostgreSQL and
+        // SQLite, and MongoDB and DynamoDB have no such schema.
         if !database.is_own_outbox_on_postgres_or_sqlite() && database.product_without_sql().is_none() {
             objects::check(&database.location(), &mut findings).await;
         }
 
         if let Some(mut folder) = database.section.archive.clone() {
-            // A relay creates a tenant's folder.
+            // A relay creates a tenant's folder, so until then its parent must be writable.
             if self.settings.tenant.is_some() && !folder.exists() {
                 folder.pop();
             }
@@ -201,6 +209,7 @@ impl Service {
             findings.extend(self.check_destinations(database, &first.stream).await?);
         }
 
+        // Findings do not name the shard, so the shards of one stream can give identical ones.
         for shard in &status {
             if let Some(finding) = check_shard(database, shard, &errors)
                 && !findings.contains(&finding)
@@ -217,7 +226,7 @@ impl Service {
         let admin = self.admin(database)?;
         let mut findings = admin.check_stream(name).await?;
 
-        // Such a source reports the order in which it reads.
+        // The other sources report the order in which they read, which would mislead without this exception.
         if stream.dead == DeadName::Skip && !database.is_own_outbox() {
             findings.push(Finding {
                 ok: true,
@@ -241,6 +250,7 @@ impl Service {
         let (sink, route) = self.blocking(move |settings| streams::sink_and_route(settings, &key)).await?;
         let database = self.settings.database_of(stream);
         let samples = if sample { self.admin(database)?.routing_samples(name).await? } else { Vec::new() };
+        // The next check concerns routes that send one aggregate's events to several destinations.
         let split = split_routes::check(name, stream, &route, &samples);
 
         let sampled = sampled_destinations(&route, &samples);
@@ -276,6 +286,8 @@ fn check_shard(database: Database<'_>, shard: &StreamStatus, errors: &[LeaseRepo
         return Some(failure(format!("halted, because an event is dead: {error}"), hint));
     }
 
+    // The cause is the error that a relay has stored with the lease. Without an owner, it matters only if it was a
+    // failed start.
     let cause = stall(database, shard, errors)?;
     let is_failed_start = errors.iter().any(|report| report.is_failed_start && report.error == cause);
     let what = match &shard.owner {
@@ -316,6 +328,7 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
     } else {
         "its progress is still stored"
     };
+    // A stream that has an owner is served by a relay with another configuration, and so is not abandoned.
     shards.all(|shard| shard.owner.is_none()).then(|| Finding {
         ok: false,
         what: format!("stream {stream}: no relay serves it and it is not configured, but {consequence}"),
@@ -325,7 +338,8 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
     })
 }
 
-/// An unused table fails the check if events would be printed instead. Beside a real sink it is only a warning.
+/// Reports a TOML table such as `[stream.main.kafka]` that `sink` does not select. That fails the check if events would be
+/// printed instead. Beside a real sink it is only a warning.
 fn check_unused_sink_table(name: &str, stream: &StreamSettings) -> Result<Vec<Finding>, Failure> {
     match stream.unused_sink_table(name) {
         None => Ok(Vec::new()),

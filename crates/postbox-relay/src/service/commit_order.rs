@@ -44,7 +44,9 @@ impl Service {
     }
 }
 
+/// Whether the database can store the setting, whatever the configuration says.
 fn has_setting(database: Database<'_>) -> bool {
+    // A `memory:` URL selects generated events for benchmarks, and has no database behind it.
     let is_in_memory = database.location().url.starts_with("memory:");
     database.is_own_outbox() && !is_in_memory && Dialect::of(&database.location()) == Dialect::Postgres
 }

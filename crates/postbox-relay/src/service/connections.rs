@@ -11,6 +11,7 @@ const OCCASIONAL_CONNECTIONS: i64 = 2;
 /// What one relay keeps open while it serves every shard, and fills the queue in the same database.
 fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus]) -> i64 {
     // Without the key `shards`, a stream has the number that `postbox reshard` has stored.
+    // The status has one entry per shard. A stream that has never run has no entry, and starts with one shard.
     let stored = |name: &str| status.iter().filter(|shard| shard.stream == name).count().max(1);
     let streams = settings.stream.keys().filter_map(|name| Some((name, database.stream(name)?)));
     let shards = streams.map(|(name, stream)| stream.shards.map_or_else(|| stored(name), usize::from)).sum();
@@ -18,6 +19,7 @@ fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus
     let reading = settings.stream_connections(database, shards);
     // Without a configured consumer, a stream needs at most one more connection, to read the list of subscribers.
     if database.queue().consumers().next().is_none() {
+        // Only the stream `main` serves subscribers, from `[source]`, which is the database without a name.
         let reads_subscribers = database.name.is_none() && settings.may_have_subscribers();
         return (reading + usize::from(reads_subscribers)) as i64;
     }
@@ -26,6 +28,7 @@ fn kept_open(settings: &Settings, database: Database<'_>, status: &[StreamStatus
     (reading + settings.inlet_connections(database)) as i64
 }
 
+/// The finding for `postbox check`. It is `None` for DynamoDB and MongoDB, and for a database that reports no limit.
 pub(super) async fn check(
     settings: &Settings,
     database: Database<'_>,

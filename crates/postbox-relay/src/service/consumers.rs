@@ -36,6 +36,7 @@ impl Consumer<'_> {
     /// The form that `postbox status --json` and the API share.
     pub(crate) fn to_json(&self) -> Value {
         let status = &self.status;
+        // The first version of the queue's schema does not track workers, so their fields are null there.
         let work = status.work.as_ref();
         json!({
             "source": self.database.name,
@@ -144,6 +145,7 @@ impl Service {
         let stored = self.queue(database)?.consumers().await?;
         let consumer = |name: &str| {
             let section = &self.settings.receive[name];
+            // A configured consumer that the database does not know yet is still listed, with an empty status.
             let status = stored.iter().find(|status| status.consumer == name);
             let status =
                 status.cloned().unwrap_or_else(|| ConsumerStatus { consumer: name.into(), ..Default::default() });
@@ -155,12 +157,14 @@ impl Service {
     /// Checks a queue's database, and reports the consumers in it that make no progress.
     pub(super) async fn check_queue(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let mut findings = self.admin(database)?.check().await;
+        // This adds any missing objects of the schema at the front, because they may be the cause of the other findings.
         objects::check(&database.location(), &mut findings).await;
         findings.extend(database.consumers().filter_map(|name| self.mixed_sources(name)));
         for finding in &mut findings {
             finding.what = database.label(&finding.what);
         }
 
+        // After a failed check, the status query may fail too, and its error would replace the findings.
         if findings.iter().all(|finding| finding.ok) {
             findings.extend(self.consumers_in(database).await?.iter().flat_map(check_consumer_progress));
         }
@@ -183,6 +187,7 @@ impl Service {
 
     pub(super) async fn check_broker(&self, consumer: &str) -> Result<Vec<Finding>, Failure> {
         let name = consumer.to_owned();
+        // Building a receiver may read files, so it runs on the blocking thread pool.
         let receiver = self.blocking(move |settings| Receiver::new(settings, &name)).await?;
 
         let from = self.settings.receive[consumer].origin();
@@ -195,6 +200,7 @@ impl Service {
     }
 }
 
+/// Only a stalled receiver fails the check. Problems of events and workers are warnings, which have `ok: true`.
 fn check_consumer_progress(checked: &Consumer<'_>) -> Vec<Finding> {
     let ConsumerStatus { consumer, receiver, stall, dead, early, .. } = &checked.status;
     let stall = receiver.as_ref().zip(stall.as_ref()).map(|(receiver, cause)| Finding {

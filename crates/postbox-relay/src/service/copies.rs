@@ -30,6 +30,7 @@ pub(crate) struct ResetPlan<'a> {
 impl Service {
     /// Whether the database's workers wait for the rebase of an outbox that this configuration does not read.
     pub(crate) async fn waits_for_unread_outbox(&self, database: Database<'_>) -> bool {
+        // A `Database` stands for either the source or the receive queue in one database. `queue()` selects the latter.
         let reads_outbox = database.is_own_outbox() && !database.is_queue;
         if reads_outbox || database.queue().consumers().next().is_none() {
             return false;
@@ -41,11 +42,13 @@ impl Service {
     }
 
     pub(crate) async fn rebase_unread_outbox(&self, database: Database<'_>) -> Result<(), Error> {
+        // A queue's installer is the `Admin` of postbox's own outbox, whatever the configured source is.
         self.installer(database.queue())?.rebase().await?;
         Ok(())
     }
 
     pub(crate) async fn plan_reset(&self, request: ResetRequest) -> Result<ResetPlan<'_>, Error> {
+        // `schemas` has one entry per source, even if that source has both an outbox and a queue.
         let [database] = self.settings.schemas()[..] else {
             return Err(Error::invalid("the configuration has several databases", "name the copy with --source NAME"));
         };
@@ -66,6 +69,7 @@ impl Service {
         // Somebody may have rebased the database, or started a relay, while the prompt was open.
         let ResetPlan { database, request, .. } = self.plan_reset(plan.request).await?;
 
+        // The stream only decides which log of admin operations records the reset.
         let stream = self.settings.stream.keys().next().map_or(MAIN_STREAM, String::as_str);
         let reset = Reset { stream: stream.into(), who: request.who, why: request.why };
         Ok(Box::pin(copies::reset(&database.location(), &reset)).await?)
@@ -89,6 +93,7 @@ fn require_copy(inherited: &Inherited, request: &ResetRequest) -> Result<(), Err
         ));
     }
 
+    // The proof is a cursor that was written in another database.
     if !inherited.is_proven_copy && !request.allows_unverified {
         return Err(Error::refused(
             format!("nothing shows that database {name} is a copy, so it may be the original"),

@@ -40,6 +40,7 @@ pub(crate) struct DeadGroups {
 impl Service {
     pub(crate) async fn dead_groups(&self, filter: &Filter) -> Result<Partial<DeadGroups>, Error> {
         let dead = Selection { states: vec!["dead".into()], ..Selection::default() };
+        // The extra event shows whether older ones were left out.
         let listed = self.list(&dead, filter, GROUPED_EVENTS_MAX + 1).await?;
 
         Ok(listed.map(|events| group(&events, |name| self.settings.receive.contains_key(name))))

@@ -15,9 +15,11 @@ use serde_json::{Value, json};
 /// The destinations that a stream's relays have recorded in the database.
 #[derive(Clone, Default)]
 pub(crate) struct Destinations {
+    /// Its `changes` are the history of the stream's destination, oldest first. All times are in Unix microseconds.
     record: Record,
     /// Set while the relays have different destinations. The string is the hint.
     pub(crate) conflict: Option<(Conflict, String)>,
+    /// The database's tables are too old to store destinations.
     needs_migration: bool,
 }
 
@@ -35,6 +37,7 @@ impl Destinations {
             json!({
                 "destination": change.destination,
                 "at": time(change.at),
+                // No event that went to this destination is older. It precedes `at` if the stream had a backlog.
                 "replay_since": time(change.oldest_event),
             })
         };
@@ -73,7 +76,8 @@ impl Service {
         Ok(Destinations { record, conflict, needs_migration: false })
     }
 
-    /// A conflict is a warning at first, and fails the check once it has outlasted a deploy, unless it may be harmless.
+    /// A conflict is a warning at first, and fails the check once it has outlasted a deploy. It stays a warning if only host
+    /// names differ, because they may all lead to one server.
     pub(super) async fn check_destinations(
         &self,
         database: Database<'_>,
@@ -100,6 +104,7 @@ impl Service {
         let database = self.database_of_stream(&trace.stream).await.ok().filter(|database| !database.is_queue)?;
         let record = self.destinations(database, &trace.stream).await.ok()?.record;
 
+        // `change` names the event's destination. The relay matters, because each shard's relay may have had another one.
         let change = record.change_for(published, trace.relay.as_deref())?;
         let current = &record.changes.last()?.destination;
         let missed = record.missed_since(current, change.at).filter(|_| *current != change.destination);
@@ -113,11 +118,13 @@ impl Service {
         let others = Vec::from_iter(conflict.reports[1..].iter().map(|report| &*report.relay)).join(" and ");
         let rename = format!("rename [stream.{stream}] in the service of {others}");
         let catches_up = "without `begin`, the new stream first sends the events that the source still has";
+        // The time from which a replay would give the oldest destination all events that went elsewhere.
         let mut missed = record.missed_by(&conflict.reports[0]);
 
         let fix = match database.section.kind {
             // postbox's own outbox on MySQL.
             SourceType::Log if !database.is_own_outbox_on_postgres_or_sqlite() => {
+                // No destination gets a new stream here, so the replay must cover what any of them has missed.
                 missed = conflict.reports.iter().filter_map(|report| record.missed_by(report)).min();
                 format!(
                     "give all services the same [stream.{stream}], with a broker or a queue from which each consumes, \
@@ -134,6 +141,7 @@ impl Service {
 
         let repair = match missed {
             None => String::new(),
+            // DynamoDB does not support replays, so only a new stream can send the events again.
             Some(_) if database.section.kind == SourceType::Dynamodb => {
                 format!("; {} has missed events too, so rename its stream as well", conflict.reports[0].relay)
             }

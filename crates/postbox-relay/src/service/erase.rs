@@ -31,11 +31,13 @@ impl Service {
         }
 
         let mut found = Vec::new();
+        // `stores` lists the outboxes before the queues, and `execute` relies on that order.
         for database in self.settings.stores() {
             let counted = async {
                 let admin = self.admin(database)?;
                 let mut counted = admin.erase(&request.erasure(database, true)).await?;
-                // The database knows nothing of a stream that has not started, for which all events are still to come.
+                // Retention in these outboxes keeps events for every stream. The database does not know a configured stream
+                // that has not started, so its count misses that this stream still has all events to send.
                 if database.is_own_outbox_on_postgres_or_sqlite() && !database.is_queue {
                     let started = admin.status().await?;
                     let mut streams = self.settings.stream.keys().filter(|name| database.stream(name).is_some());

@@ -64,6 +64,7 @@ impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         let code = match error.kind {
             ErrorKind::Invalid => Code::Usage,
+            // `Unwell` is exit code 3: the command ran, but found a problem or no matching event.
             ErrorKind::EventNotFound => Code::Unwell,
             ErrorKind::Refused | ErrorKind::Unavailable => Code::Failed,
         };

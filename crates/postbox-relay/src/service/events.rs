@@ -79,6 +79,7 @@ impl Service {
     async fn stored_uuid(&self, given: Uuid) -> Result<Uuid, Error> {
         let Some(tenant) = &self.settings.tenant else { return Ok(given) };
 
+        // Sent ids are combined with a hash of the tenant's name, so that equal ids of two tenants are not duplicates.
         let swapped = Uuid::from_bytes(swap_event_id(&tenant.name, given.into_bytes()));
         let stored = self.admin(self.settings.source_database())?.show(&swapped.to_string()).await?;
         Ok(if stored.is_some() { swapped } else { given })
@@ -116,6 +117,7 @@ impl Service {
     pub(crate) async fn operation_log(&self, limit: usize) -> Partial<Vec<Record>> {
         let databases = self.settings.stores();
         let results = self.query_each(databases, |admin| async move { Ok(admin.records(limit).await?) }).await;
+        // `as_logged` gives the record of an erasure its own verb.
         results.map(|results| merge_newest(results, limit, |record| &record.at).into_iter().map(as_logged).collect())
     }
 
@@ -141,7 +143,8 @@ impl Service {
         let Partial { value, errors } = results.await;
         let mut detail = value.into_iter().find_map(|(_, detail)| detail).ok_or_else(|| self.not_found(id, errors))?;
 
-        // A queue still knows an event that it has applied, and no longer holds.
+        // A queue still knows an event that it has applied, and no longer holds. So each queue gives its traces, which
+        // replace any that were found above. In those traces, `stream` is the consumer's name.
         let of_queues =
             self.query_each(self.settings.queues(), |admin| async move { self.traces(&*admin, id).await }).await;
         detail.traces.retain(|trace| !self.settings.receive.contains_key(&trace.stream));

@@ -35,12 +35,14 @@ pub(crate) struct Leftovers {
 }
 
 impl Leftovers {
-    /// Whether a relay can still deliver something without an operator.
+    /// Whether a relay can still deliver something without an operator. It goes by `is_behind`, because `pending`
+    /// also counts the events that were written during the run.
     pub(crate) fn has_work(&self) -> bool {
         self.is_behind || self.retry + self.waiting + self.replay > 0
     }
 }
 
+/// Whether the oldest pending event predates the run. If its age is unknown, any pending event may.
 fn is_behind(status: &StreamStatus, running_for: Duration) -> bool {
     status.oldest_pending.map_or(status.pending > 0, |age| age >= running_for)
 }
@@ -63,17 +65,21 @@ impl Service {
             let database = self.settings.database_of(stream);
             let admin = self.admin(database)?;
 
-            // The position comes first. An event that it has passed is then published, or in the status.
+            // The position is read before the status. An event that it has passed is then published, or counted as
+            // held below.
             let position = admin.log_positions(name).await?.map(|(position, _)| position);
             let running_for = run.began.elapsed();
             let shards = Vec::from_iter(admin.poll_status().await?.into_iter().filter(|shard| shard.stream == *name));
+            // A stream without a status has not started yet.
             let has_unread = shards.is_empty() || shards.iter().any(|shard| is_behind(shard, running_for));
             let status = shards.into_iter().reduce(StreamStatus::and).unwrap_or_default();
 
             all.push(Leftovers {
                 stream: name.clone(),
+                // Both positions are `None` for a source that can count its unread events, so only the status decides there.
                 is_behind: has_unread || position < run.log_ends.get(name).copied(),
                 is_paused: admin.pauses().await?.iter().any(|pause| pause.stream == *name),
+                // The products without SQL are MongoDB and DynamoDB, whose change logs expire whether or not they were read.
                 has_old_position: database.product_without_sql().is_some()
                     && status.last_settled.is_none_or(|age| age > running_for),
                 pending: status.pending,

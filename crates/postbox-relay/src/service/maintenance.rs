@@ -30,6 +30,8 @@ impl Service {
         Ok(self.admin(database)?.install_warning().await)
     }
 
+    /// Installs or upgrades a part. The outbox also stores `retention` and `commit_order`, but only if they are *chosen*,
+    /// which means set in the configuration. Otherwise the stored values stay.
     pub(crate) async fn migrate(&self, database: Database<'_>, part: &str) -> Result<Migrated, Error> {
         let installer = self.installer(database)?;
         let order = chosen_commit_order(database)?.filter(|_| part == "outbox");
@@ -37,6 +39,7 @@ impl Service {
 
         if let Some(retention) = database.section.chosen_retention.filter(|_| part == "outbox") {
             let has_changed = installer.store_retention(retention).await?;
+            // `from` is 0 for a new installation, which had no retention that could change.
             migrated.retention_changed |= has_changed && migrated.from > 0;
         }
         if let Some(is_on) = order {
@@ -50,7 +53,8 @@ impl Service {
         Ok(self.installer(database)?.stop_archiving().await?)
     }
 
-    /// A queue is installed like the other parts of postbox's schema.
+    /// The `Admin` that migrates this database. For a queue, `admin` gives the queue's own operations. Its schema is a part
+    /// like any other, which the `Admin` of postbox's own outbox installs, whatever the source's type.
     pub(crate) fn installer(&self, database: Database<'_>) -> Result<Arc<dyn Admin>, Error> {
         let admin = self.admin(database)?;
         if database.is_queue {
@@ -76,7 +80,8 @@ impl Service {
 
     /// Returns one line per change.
     pub(crate) async fn repair(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
-        // postbox's own outbox on PostgreSQL or SQLite repairs its whole schema itself.
+        // `objects::repair` recreates the missing objects of postbox's SQL schema. postbox's own outbox on PostgreSQL or
+        // SQLite does that in its own `repair`, and MongoDB and DynamoDB have no such schema.
         let has_shared_schema = database.is_queue
             || !database.is_own_outbox_on_postgres_or_sqlite() && database.product_without_sql().is_none();
 
@@ -87,7 +92,7 @@ impl Service {
         Ok(changes)
     }
 
-    /// Returns one line per change.
+    /// Recreates the routines that a MySQL dump has left out. Returns one line per change.
     pub(crate) async fn restore_routines(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
         Ok(objects::restore_routines(&database.location()).await?)
     }
@@ -138,6 +143,7 @@ impl Service {
 
         let mut shards = self.admin(database)?.status().await?;
         shards.retain(|shard| shard.stream == stream);
+        // `and` merges the shards' statuses into one for the stream.
         let Some(status) = shards.into_iter().reduce(|all, shard| all.and(shard)) else {
             return Err(Error::refused(format!("there is no stream {stream}"), "`postbox status` lists the streams"));
         };

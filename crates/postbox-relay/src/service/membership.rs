@@ -50,6 +50,7 @@ impl Service {
         let configured = consumers.iter().find_map(|name| self.settings.receive.get(*name));
         let database = match configured.filter(|_| source.is_none()) {
             Some(section) => self.settings.queue_of(section),
+            // No database can list consumers. Opening the default one's queue yields the error that says why.
             None if self.listing_databases().is_empty() => self.settings.source_database().queue(),
             None => Settings::select(self.listing_databases(), source)?,
         };
@@ -112,6 +113,7 @@ impl Membership<'_> {
     pub(crate) async fn remove(&self, name: &str) -> Result<(), Error> {
         let events = self.plan_remove(name).await?;
 
+        // `Link::remove` requires a paused consumer. The pause is lifted so that it cannot stop one that is added again.
         self.pause(name).await?;
         self.link.remove(self.record("remove", name, "", events)).await?;
         self.resume(name).await
@@ -120,9 +122,11 @@ impl Membership<'_> {
     /// The number of queued events that would move.
     pub(crate) async fn plan_rename(&self, old: &str, new: &str) -> Result<u64, Error> {
         let renamed_to = |name| self.roster.get(name).and_then(|consumer| consumer.renamed_to.as_deref());
+        // An interrupted command may already have renamed the consumer, and repeating it must succeed.
         if renamed_to(old) != Some(new) {
             self.existing(old)?;
         }
+        // A former name can be reused only to rename the same consumer back.
         if old == new || renamed_to(new).is_some_and(|current| current != old) {
             return Err(Error::invalid(format!("{new} is, or was, the name of a consumer"), "choose another new name"));
         }
@@ -143,6 +147,8 @@ impl Membership<'_> {
 
         // If the old name is gone, an interrupted command has already renamed the consumer.
         if self.existing(old).is_ok() {
+            // Both names must be paused for the move. If an operator has paused the old one, the new one inherits that
+            // reason, so `resume` leaves it paused.
             self.link.create(new).await?;
             let reason = self.pause_of(old).await?.map_or(Some(COMMAND_PAUSE_REASON.into()), |pause| pause.why);
             self.set_paused(new, true, reason).await?;
@@ -155,6 +161,7 @@ impl Membership<'_> {
 
     /// What each consumer would get. `None` if the stream already delivers to the stored consumers.
     pub(crate) async fn plan_take_back(&self) -> Result<Option<Vec<String>>, Error> {
+        // Only the database of the default `[source]` has no name.
         if self.database.name.is_some() || !self.service.settings.has_outbox_beside_queue() {
             let problem = format!("only the stream {MAIN_STREAM} of postbox's own outbox can be taken back");
             return Err(Error::invalid(
@@ -189,6 +196,7 @@ impl Membership<'_> {
         }
 
         let history = self.service.history(MAIN_STREAM).await?;
+        // `take_back` delivers the missing events and clears the mark. It returns false if a relay got a lease meanwhile.
         if !mark.holders.is_empty() || !take_back(&history, &mark, report).await? {
             let hint = "stop every relay that has the other sink, and repeat the command once its lease has ended";
             return Err(Error::refused(format!("a relay still leads stream {MAIN_STREAM}"), hint));

@@ -38,7 +38,7 @@ pub(crate) struct OperationPlan<'a> {
     pub(crate) affected: Counts,
     /// The selected events in other states.
     pub(crate) unaffected: Counts,
-    /// The target of a replay, if its routes ignore some events.
+    /// The target of a replay, if its routes ignore some events. The preview warns that it counts those events too.
     pub(crate) ignoring_stream: Option<String>,
     admin: Arc<dyn Admin>,
     act: Act,
@@ -105,8 +105,10 @@ impl Service {
         });
 
         let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
+        // Only the relay's own discard of expired dead events sets `unchanged`.
         let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
         let admin = self.admin(database)?;
+        // These are the selected states, or else the operation's default states.
         let states = act.states();
         let mut counts = admin.count_where(&act, &filter, progress).await?;
         // Retrying a dead event also retries the failing events of its aggregate, even if their state was not selected.
@@ -241,12 +243,14 @@ fn validate(verb: Verb, selection: &Selection, filter: &Filter) -> Result<(), Er
         return Err(Error::invalid("a published event has no error to search for", "omit the error filter"));
     }
 
+    // A retry of an early event gives up the missing sequence numbers before it.
     let is_allowed = |state: &str| verb.states().contains(&state) || (verb, state) == (Verb::Retry, search::EARLY);
     if let Some(state) = selection.states.iter().find(|state| !is_allowed(state)) {
         let problem = format!("cannot {} events in the state {state}", verb.name());
         return Err(Error::invalid(problem, format!("use one of these states: {}", verb.states().join(", "))));
     }
 
+    // A stream alone does not narrow the selection, because it still selects all of that stream's events.
     let selection_is_empty = Selection { stream: None, ..selection.clone() } == Selection::default();
     let filter_is_empty = filter.headers.is_empty() && filter.error.is_none();
     let selects_all = selection_is_empty && filter_is_empty;

@@ -1,4 +1,4 @@
-//! Pauses and resumes a stream.
+//! Pauses and resumes a stream or a consumer, and chooses one for commands that were given no name.
 
 use super::error::Error;
 use super::sources::Service;
@@ -7,6 +7,7 @@ use postbox_sources::admin::PauseChange;
 impl Service {
     /// Returns the id of the record in the log of admin operations, or `None` if the stream was in that state already.
     pub(crate) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, Error> {
+        // PostgreSQL's text cannot contain NUL, so such a name would fail as a database error instead of as invalid input.
         if change.stream.contains('\0') {
             return Err(Error::invalid(
                 "the stream's name contains a NUL character",

@@ -7,6 +7,7 @@ use postbox_sources::admin::{Finding, Preview};
 const SHOWN_CHARS_MAX: usize = 200;
 
 pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending, .. }: &Preview) -> Vec<Finding> {
+    // The origin is the key of the event's row. Only a table that postbox did not define gives an event one.
     let row = match event.origin().unwrap_or_default() {
         "" => "a stored event".into(),
         key if *is_pending => format!("the oldest pending row ({key})"),
@@ -14,9 +15,11 @@ pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending,
     };
     let finding = |what: String| Finding { ok: true, what: format!("stream {stream}: {what}"), remedy: None };
 
+    // `false` builds the message as a first delivery, not as a replay.
     let message = match route.message(event, false) {
         Ok(Some(message)) => message,
         Ok(None) => return vec![finding(format!("{row} would be ignored by the routes"))],
+        // Only a pending row fails the check. Any other row is just a sample, which the relay is not going to send.
         Err(error) if *is_pending => {
             return vec![Finding { ok: false, ..finding(format!("{row} would be dead: {error}")) }];
         }

@@ -138,7 +138,8 @@ impl Service {
                 result.cannot_verify(&expiry.reason, (before - absent.len()) as u64);
             }
 
-            // From here on, ids are looked up in the outbox.
+            // From here on, ids are looked up in the outbox. A tenant's events may be sent with ids that are combined
+            // with a hash of its name, and a second swap restores the stored ids.
             if let Some(tenant) = self.settings.tenant_of_stream(name).filter(|tenant| tenant.swaps_event_ids) {
                 for event in &mut absent {
                     event.id = swap_event_id(&tenant.name, event.id);
@@ -157,6 +158,7 @@ impl Service {
     /// Queues a replay of each missing event, and returns their number.
     pub(crate) async fn resend(&self, result: &Reconciliation, operator: &str) -> Result<u64, Error> {
         let mut queued = 0;
+        // `PIECE` is the most rows that one transaction of an admin operation changes.
         for events in result.missing.values().flat_map(|events| events.chunks(PIECE)) {
             let request = OperationRequest {
                 verb: Verb::Replay,
@@ -188,10 +190,12 @@ async fn list_expected(
     let stream = result.stream.clone();
     let mut visit = |event: &Event, written_at: Option<i64>| {
         progress.listed.fetch_add(1, Relaxed);
+        // The event is routed as a first delivery, and not as a replay.
         match route.message(event, false) {
             Ok(Some(message)) if request.covers(&message.destination) => {
                 let search =
                     searches.entry(message.destination.clone()).or_insert_with(|| Search::new(progress.found.clone()));
+                // The placement tells the sink's search which partition has the message.
                 search.add(&message, written_at.unwrap_or_default(), sink.placement(&message));
                 result.expected += 1;
             }
@@ -202,6 +206,7 @@ async fn list_expected(
 
     let selection = Selection { since: request.since, until: request.until, ..Selection::default() };
     let scanned = admin.scan(&stream, &selection, &mut visit).await?;
+    // `others` counts the events that are not published. `blind_spot` says why the source cannot list the published ones.
     result.excluded.extend(scanned.others);
     if let Some(reason) = &scanned.blind_spot {
         result.cannot_verify(reason, 0);
@@ -231,6 +236,7 @@ async fn without_replays(
         result.exclude(state);
         false
     });
+    // `list_expected` counted these events, which have now moved to `excluded`.
     result.expected -= (states.len() as u64).min(result.expected);
     Ok(absent)
 }
@@ -265,6 +271,7 @@ impl<'a> Target<'a> {
         // The queue is optional: the database may have only an inbox, or the user may lack privileges on the queue.
         let link = async { Link::open(&Arc::new(Queue::new(location, Vec::new()).ok()?)).await.ok() }.await;
 
+        // A position is an aggregate's last applied version, which a version guard stores instead of event ids.
         let expiry = if usage.has_positions {
             Expiry::any("the consumer uses a version guard, which keeps no event ids")
         } else {
@@ -274,6 +281,8 @@ impl<'a> Target<'a> {
             Expiry::until(retained_from.max(forgotten_until), "the inbox no longer keeps such old ids")
         };
 
+        // The roster lists the consumers that the queue stores. An older queue has no declarations, so the events that the
+        // consumer has ignored are not reported for it.
         let listed = async {
             let link = link?;
             let roster = Box::pin(link.roster()).await.ok().filter(|roster| roster.has_declarations())?;

@@ -32,6 +32,7 @@ impl Service {
 
         for (name, section) in &settings.receive {
             let is_reached = settings.streams_reaching(section).iter().any(|stream| streams.contains(stream));
+            // The note above covers consumers behind a broker. The others are described without `--allow-repeats`.
             if is_reached && section.is_fed_by_streams() {
                 notes.extend(self.repeat_notes(name, since, false).await);
             }
@@ -60,6 +61,7 @@ impl Service {
             )]);
         }
 
+        // If the horizon is before `since`, the inbox still has the ids of all these events.
         let Some(horizon) = link.horizon(name).await?.filter(|horizon| *horizon >= since) else {
             return Ok(Vec::new());
         };
@@ -74,6 +76,7 @@ impl Service {
         }
 
         let mut notes = vec![format!("{forgotten}, so it may apply those for the second time")];
+        // Also mention the events that were set aside earlier, and are still in the queue.
         notes.extend(advice::set_aside(name, link.set_aside(name).await?).map(|advice| advice.to_string()));
         Ok(notes)
     }
@@ -86,6 +89,7 @@ impl Service {
         roster: &Roster,
     ) -> Result<Option<Finding>, Error> {
         let settings = &self.settings;
+        // `has_declarations` is a test of the queue's schema version. Older queues are not compared.
         let Some(any) = database.consumers().next().filter(|_| roster.has_declarations()) else { return Ok(None) };
 
         let streams = database.consumers().flat_map(|name| settings.streams_reaching(&settings.receive[name]));

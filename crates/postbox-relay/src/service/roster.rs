@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 /// How long a dashboard keeps its list of consumers.
 const LIST_LIFETIME: Duration = Duration::from_secs(5);
+/// Limits a refresh of that list, for which all callers of `current` wait.
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The result of [`Service::current`].
@@ -44,6 +45,7 @@ pub(crate) async fn with_stored_consumers(settings: &Settings) -> Result<Option<
 
     for stream in settings.stream.keys() {
         let is_filled = settings.tenants.is_none() && settings.fills_queues(stream);
+        // `queue_beside` is the queue in the stream's own database, and `targets` are the consumers that it delivers to.
         let Some(database) = settings.queue_beside(stream).filter(|_| is_filled) else { continue };
         let (link, roster) = open(database).await?;
 
@@ -56,6 +58,7 @@ pub(crate) async fn with_stored_consumers(settings: &Settings) -> Result<Option<
             }
 
             let target = served.iter().find(|target| target.name == *name);
+            // A consumer that has never subscribed has `None` here. `queued` stops counting at its second argument.
             let has_left = consumer.is_subscribed == Some(false) && stream == MAIN_STREAM;
             if target.is_some() || has_left && link.queued(name, 1).await? > 0 {
                 let mut section = ReceiveSettings::stored(consumer, stream)?;
@@ -94,6 +97,7 @@ impl Service {
 
     /// Declares a database's configured consumers, so that they get events, and their workers can start.
     pub(crate) async fn register_consumers(&self, database: Database<'_>) -> Result<(), Error> {
+        // This process will not renew the declarations, so they must not count as those of a running process.
         self.declare_consumers(database, Duration::ZERO).await
     }
 

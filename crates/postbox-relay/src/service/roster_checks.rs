@@ -51,6 +51,7 @@ impl Service {
 
     async fn check_roster(&self, database: Database<'_>, link: &Link, roster: &Roster) -> Result<Vec<Finding>, Error> {
         let mut findings = Vec::new();
+        // The database without a name is `[source]`. Consumers can subscribe only there, to its stream `main`.
         if database.name.is_none() && self.settings.has_outbox_beside_queue() {
             findings.extend(self.unserved_subscribers(roster).await.into_iter().map(Advice::warning));
             findings.extend(self.bypassed_consumers(link, roster).await?);
@@ -61,9 +62,11 @@ impl Service {
             let name = &consumer.name;
             let is_configured = self.configured(name).is_some();
 
+            // A rename needs a warning only while a configuration or a worker still uses the old name.
             if let Some(new_name) = consumer.renamed_to.as_ref().filter(|_| is_configured || consumer.has_live_worker) {
                 findings.push(advice::renamed(name, new_name).warning());
             }
+            // `has_declarations` is about the schema's version. It is false if the queue is too old to store any.
             if consumer.is_retired() || !roster.has_declarations() {
                 continue;
             }
@@ -92,6 +95,7 @@ impl Service {
         Ok(own.and_then(|status| status.last_applied).is_some_and(|age| age < WORKER_IDLE_MAX))
     }
 
+    /// The consumer's settings from the file or the command line. Those that were loaded from the database do not count.
     fn configured(&self, name: &str) -> Option<&ReceiveSettings> {
         self.settings.receive.get(name).filter(|section| section.provenance != Provenance::Database)
     }
@@ -112,6 +116,8 @@ impl Service {
         if !mark.is_set {
             return Ok(Vec::new());
         }
+        // `holders` are the relays that hold a lease of the stream. None does, and a relay with this configuration would be
+        // refused, so a running consumer gets nothing.
         if self.settings.feeds_subscribers() && mark.holders.is_empty() && suspects.iter().any(|it| it.is_attended()) {
             let problem = format!("stream {MAIN_STREAM} has run with a sink, so it refuses a relay without one");
             let hint =
@@ -124,6 +130,7 @@ impl Service {
         for consumer in suspects {
             // A consumer that was dropped in the move to a broker needs no events.
             let is_wanted = consumer.is_attended() || self.settings.fills_queues(MAIN_STREAM);
+            // An event is owed if a declaration asked for it when it was written, and it has never arrived.
             if is_wanted && !history.owed(consumer, roster).await?.is_empty() {
                 findings.push(advice::bypassed(&consumer.name).failure());
             }
@@ -143,6 +150,7 @@ impl Service {
 
             match self.configured(name) {
                 Some(section) if !section.is_fed_by_streams() => {
+                    // The consumer now reads from a broker, where its `topics` may cover less than it got directly.
                     warnings.extend(self.unread_topics(consumer, section).await.unwrap_or_default());
                 }
                 None if consumer.is_subscribed == Some(true) && !is_listed && !settings.feeds_subscribers() => {
@@ -188,7 +196,9 @@ impl Service {
 
             let had_topic =
                 earlier.iter().any(|it| it.is_empty() || it.iter().any(|pattern| topic_matches(pattern, topic)));
+            // A consumer that lists its event types does not miss a topic that has only other types.
             let has_type = consumer.listed_types.as_ref().is_none_or(|types| types.contains(&sample.event_type));
+            // The relay's heartbeat events have this aggregate type.
             let is_internal = sample.aggregate_type == "postbox";
             if had_topic && has_type && !section.may_receive(topic) && !is_internal {
                 unread.insert(topic.to_owned());

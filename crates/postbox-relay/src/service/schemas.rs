@@ -1,4 +1,6 @@
 //! A stream's schemas in its registry: checks them against recent events, and registers them.
+//!
+//! A schema's subject can depend on its topic, so both tasks first collect `Topics`: pairs of an event type and a topic.
 
 use super::sources::Service;
 use crate::config::StreamSettings;
@@ -27,6 +29,7 @@ pub(crate) struct RegisterRequest {
 }
 
 impl Service {
+    /// `None` if the stream has no registry.
     async fn stream_schemas(&self, name: &str) -> Result<Option<Arc<dyn StreamSchemas>>, Failure> {
         let name = name.to_owned();
         self.blocking(move |settings| streams::schemas(settings, &name)).await
@@ -73,6 +76,7 @@ impl Service {
         }
 
         let mut results = schemas.diagnose(&topics).await;
+        // The first line is always about the connection to the registry, without which no event can be tried.
         if has_source && results.first().is_some_and(|connection| connection.ok) {
             let events = recent_events(&*self.admin(self.settings.database_of(stream))?, name).await?;
             let tried = try_events(&*schemas, &route, &events).await;
@@ -82,6 +86,7 @@ impl Service {
         Ok(results)
     }
 
+    /// The topics to which the stream's failed events and the newest events are routed.
     async fn sampled_topics(&self, name: &str, stream: &StreamSettings, route: &Route) -> Result<Topics, Failure> {
         let samples = self.admin(self.settings.database_of(stream))?.routing_samples(name).await?;
         let routed =
@@ -90,29 +95,35 @@ impl Service {
     }
 }
 
+/// The event types that have an entry in the registry's `schemas`. The type `*` stands for all others.
 fn listed_types(stream: &StreamSettings) -> impl Iterator<Item = &str> {
     stream.registry.iter().flat_map(|registry| registry.event_types())
 }
 
+/// Routes a made-up event, and returns its type and topic. `None` if the route fails or ignores the event.
 fn topic(route: &Route, aggregate_type: &str, event_type: &str, destination: Option<&str>) -> Option<(String, String)> {
     let event = Event::new(&EventParts { aggregate_type, event_type, destination, ..EventParts::default() });
+    // `false` says that the message is not a replay.
     Some((event_type.into(), route.message(&event, false).ok()??.destination.to_string()))
 }
 
 /// The topics that follow from the event type alone.
 fn fixed_topics(stream: &StreamSettings, route: &Route) -> Topics {
+    // The made-up event would miss a rule for a specific aggregate type, and could get a topic that real events never use.
     if stream.routes.iter().any(|rule| rule.aggregate_type.is_some() && !rule.ignore) {
         return Topics::new();
     }
 
     let routed = listed_types(stream).filter_map(|event_type| topic(route, UNKNOWN, event_type, None));
+    // A topic with either stand-in comes from a template, whose real values only stored events can supply.
     routed.filter(|(_, topic)| !topic.contains(UNKNOWN) && !topic.contains('*')).collect()
 }
 
 async fn recent_events(admin: &dyn Admin, stream: &str) -> Result<Vec<Event>, Failure> {
+    // Only a source that maps a table has a preview, which is the stream's next event.
     let mut events = Vec::from_iter(admin.preview(stream).await?.map(|preview| preview.event));
     let mut counts = BTreeMap::<String, usize>::new();
-    // A stream that has never run cannot be selected.
+    // A stream that has never run cannot be selected, so this lists the events of all streams and filters them here.
     for listed in admin.list(&Selection::default(), LISTED_MAX).await? {
         // The stream's name is empty if no relay has run yet.
         if listed.state == "discarded" || !["", stream].contains(&&*listed.stream) {
@@ -128,6 +139,7 @@ async fn recent_events(admin: &dyn Admin, stream: &str) -> Result<Vec<Event>, Fa
     Ok(events)
 }
 
+/// Rebuilds an event from the details that `Admin::show` returns. An event without a payload has nothing to try.
 fn event_of(shown: &Shown) -> Option<Event> {
     let payload = match shown.payload.as_ref()? {
         Payload::Json(text) => text.as_bytes(),
@@ -152,6 +164,7 @@ async fn try_events(schemas: &dyn StreamSchemas, route: &Route, events: &[Event]
     for message in events.iter().filter_map(|event| route.message(event, false).ok().flatten()) {
         match schemas.try_message(&message).await {
             Ok(()) => fitting += 1,
+            // Only a rejection is the event's own fault, so only its line names an event.
             Err(error) if error.kind == SendErrorKind::Rejected => {
                 let line = format!("the event {} would be dead: {error}", message.id_text());
                 problems.entry(error.message).or_insert(line);

@@ -52,6 +52,7 @@ pub(crate) fn parse_moment(text: &str, zone: &jiff::tz::TimeZone) -> Result<(Mom
     };
 
     let time = time::parse(text, zone).map_err(|not_a_time| {
+        // These separators suggest that the user meant a time, so that parser's error is the more helpful one.
         let cause = if text.contains(['-', '/', ':']) { not_a_time } else { not_an_age };
         format!("expected an age, as in 2h, or a time, as in 2026-12-17T09:00:00Z ({cause})")
     })?;
@@ -83,6 +84,7 @@ pub(super) fn validate(selection: &Selection, filter: &Filter) -> Result<(), Err
     let error = filter.error.as_ref().map(error_text);
     let names = [&selection.event_type, &selection.aggregate, &selection.stream].into_iter().flatten();
     let mut texts = names.chain(filter.headers.iter().map(|(_, value)| value)).map(String::as_str).chain(error);
+    // PostgreSQL accepts no NUL character in a text value.
     if texts.any(|text| text.contains('\0')) {
         return Err(Error::invalid("a filter contains a NUL character", "remove the character"));
     }
@@ -109,7 +111,7 @@ pub(super) fn validate(selection: &Selection, filter: &Filter) -> Result<(), Err
 pub(super) fn error_text(error: &ErrorMatch) -> &str {
     match error {
         ErrorMatch::Contains(text) | ErrorMatch::Pattern(text) => text,
-        _ => "",
+        _ => "", // the enum is non-exhaustive, and `validate` refuses an empty text
     }
 }
 
@@ -118,6 +120,7 @@ impl Service {
         Ok(self.admin(database)?.indexes().await?)
     }
 
+    /// Creates the index, or drops it if `exists` is false.
     pub(crate) async fn set_index(
         &self,
         database: Database<'_>,

@@ -25,6 +25,7 @@ pub(crate) struct SeekPlan {
 }
 
 impl Service {
+    /// Asks the broker for the new positions, and changes nothing. `seek` stores them once the operator has confirmed.
     pub(crate) async fn plan_seek(&self, request: SeekRequest) -> Result<SeekPlan, Failure> {
         let SeekRequest { consumer, topics, target, allows_repeats, who, why } = request;
         // This fails unless the consumer exists and reads a broker.
@@ -48,6 +49,7 @@ impl Service {
         let receiver = self.blocking(move |settings| Receiver::new(settings, &name)).await?;
         let mut positions = Vec::new();
         for topic in topics {
+            // With `allows_repeats`, the position also marks the messages after it as never read.
             let found = receiver.locate(topic, target, allows_repeats).await?;
             preview.extend(found.preview.iter().map(|line| format!("  topic {topic}: {line}")));
             positions.push((topic.clone(), found.position));
@@ -63,13 +65,17 @@ impl Service {
             if !allows_repeats {
                 self.require_same_ids(&consumer, since).await?;
             }
+            // The notes say what happens to events that the inbox has forgotten. There are none if it drops all duplicates.
             preview.extend(self.repeat_notes(&consumer, since, allows_repeats).await);
         }
 
+        // `words` describes the move in `postbox events log`.
         let words = format!("{} to {target_name}", topics.join(", "));
         Ok(SeekPlan { seek: Seek { consumer, broker: section.origin(), positions, words, who, why }, preview })
     }
 
+    /// Fails if the rules that give a message its event id have changed after `since`. Earlier messages would
+    /// get other ids when read again, so the inbox could not recognize them as duplicates.
     async fn require_same_ids(&self, consumer: &str, since: i64) -> Result<(), Failure> {
         let section = &self.settings.receive[consumer];
         let changed = self.queue(self.settings.queue_of(section))?.ids_changed_at(consumer, &section.policy()).await?;

@@ -16,6 +16,8 @@ pub(crate) struct Service {
     pub(crate) settings: Arc<Settings>,
     /// By the source's key. An invalid source fails only the requests that need it.
     admins: BTreeMap<String, Result<Arc<dyn Admin>, Error>>,
+    /// Also by the source's key. It includes the queues without a configured consumer in which a stream looks for stored
+    /// ones.
     queues: BTreeMap<String, Result<Arc<Queue>, Error>>,
     /// A cached copy of this service that also has the consumers which only the database lists.
     pub(super) current: tokio::sync::Mutex<Current>,
@@ -55,6 +57,7 @@ impl Service {
 
     /// A service for the same outboxes, over the same connections, with other consumers.
     pub(super) fn with_settings(&self, settings: &Settings) -> Service {
+        // The result is itself the cached copy, so `fixed` keeps it from reading the stored consumers again.
         Service { admins: self.admins.clone(), current: Current::fixed().into(), ..Service::new(settings) }
     }
 

@@ -40,7 +40,7 @@ pub(crate) struct ShardStatus<'a> {
 }
 
 impl ShardStatus<'_> {
-    /// Why a standby would have to wait for the whole lease.
+    /// Why a standby could not take over early after the owner's crash, and would have to wait until the lease expires.
     pub(crate) fn standby_waits(&self) -> Option<String> {
         self.lease.as_ref().and_then(takeover::standby_waits)
     }
@@ -167,6 +167,7 @@ impl Service {
 
         if let Some(Status { shards, .. }) = &mut status.value {
             for ShardStatus { database, status, destinations, .. } in shards {
+                // Every stream has a shard 0, so its destinations are read and reported exactly once.
                 if status.shard == 0 {
                     *destinations = self.destinations(*database, &status.stream).await.unwrap_or_default();
                 }
@@ -191,6 +192,7 @@ pub(super) fn shard_count_mismatch(
     all: &[StreamStatus],
 ) -> Option<String> {
     let stream = &shard.stream;
+    // All other sources have exactly one shard, and cannot be resharded.
     let configured = database.stream(stream)?.shards.filter(|_| database.is_own_outbox_on_postgres_or_sqlite())?;
     let stored = all.iter().filter(|other| other.stream == *stream).count();
 

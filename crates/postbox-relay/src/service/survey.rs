@@ -132,12 +132,14 @@ impl TenantStatus {
         self.delayed += status.delayed;
         self.relay = self.relay.take().or_else(|| status.owner.clone());
 
+        // The events of a paused stream wait on purpose, so they do not make the tenant late.
         match pause {
             Some(pause) => self.worsen(TenantState::Paused, format!("{stream}: paused by {}", pause.who)),
             None => self.lag = self.lag.max(status.oldest_unpublished.unwrap_or_default()),
         }
 
-        // The error of a failed event, or else one that keeps relays from starting the stream.
+        // `last_error` is the error of a failed event. If no event has failed, it says why relays cannot start the stream,
+        // which is urgent only if events are waiting.
         let has_failed_events = status.retry + status.dead > 0;
         if let Some(error) = &status.last_error {
             let is_blocked = !has_failed_events && status.pending > 0;
@@ -147,6 +149,8 @@ impl TenantStatus {
             self.worsen(TenantState::Warning, format!("{stream}: events have failed"));
         }
 
+        // Relays send this stream to different destinations. That is only a warning while a deployment could explain
+        // it, or if only the host names differ.
         if let Some((conflict, _)) = &shard.destinations.conflict {
             let state = if conflict.is_failure() { TenantState::Failing } else { TenantState::Warning };
             self.worsen(state, format!("{stream}: {conflict}"));
@@ -208,6 +212,7 @@ pub(crate) async fn check_tenants(settings: &Settings, tenants: Vec<Tenant>) -> 
         match tenant.settings().map(Service::new) {
             Ok(service) if has_own_topics || Some(position) == example => report = service.check().await,
             Ok(service) => report = service.check_databases().await,
+            // As a refusal, one tenant's invalid settings do not mark the report as `misconfigured`.
             Err(error) => report.add(Err(Error::refused(error.message, error.hint.unwrap_or_default()).into())),
         }
         (tenant.name, report)

@@ -13,17 +13,19 @@ const NO_LOCK_HINT: &str = "; hint: behind a pooler in transaction mode, that is
     pg_try_advisory_xact_lock(int, int) TO PUBLIC`, or grant that to the relay's role, \
     and then restart the relay with this release";
 
+/// Whether early takeover is on. A `Connected` holder has its advisory lock, and a `Disconnected` one has lost it.
 pub(super) fn is_early(lease: &HeldLease) -> bool {
     matches!(lease.takeover, Takeover::Connected | Takeover::Disconnected)
 }
 
 /// Why a standby must wait until the lease expires. `None` while failover works as well as the database allows.
 pub(super) fn standby_waits(lease: &HeldLease) -> Option<String> {
-    // A relay renews after a third of the duration.
+    // A relay renews after a third of the duration, so it has missed a renewal once half has passed.
     let is_overdue = lease.remaining < lease.duration / 2;
     let off = |why: &str| format!("early takeover is off, because {why}");
 
     let (cause, hint) = match lease.takeover {
+        // A standby waits only for the end of the send window.
         Takeover::Disconnected => return None,
         Takeover::Connected | Takeover::Unsupported if !is_overdue => return None,
         Takeover::Connected => ("the relay has stopped renewing its lease, but is still connected".into(), ""),
@@ -33,9 +35,11 @@ pub(super) fn standby_waits(lease: &HeldLease) -> Option<String> {
         }
         Takeover::Unannounced => (off("the relay holds no advisory lock"), NO_LOCK_HINT),
         Takeover::OtherServer => (off("the server has restarted or failed over since the relay's last renewal"), ""),
+        // An early takeover would count as another crash, and be blamed on the event in flight.
         Takeover::Isolating => (off("the relay sends one event at a time after repeated crashes"), ""),
     };
 
+    // Adding a second rounds the time up.
     let remaining = show_duration(Duration::from_secs(lease.remaining.as_secs() + 1));
     Some(format!("{cause}; a standby waits until the lease expires, in {remaining} unless it is renewed{hint}"))
 }

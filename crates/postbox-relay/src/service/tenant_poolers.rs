@@ -11,12 +11,14 @@ pub(crate) async fn check_tenant_poolers(settings: &Settings, tenants: &[Tenant]
     // Tenants with one URL share one pool, which reuses its connections.
     let Some(section) = settings.tenants.as_ref().filter(|_| !settings.tenants_share_url()) else { return Vec::new() };
 
+    // One tenant per server is asked, because the count covers the role's connections to all databases of that server.
     let usable = tenants.iter().filter_map(|tenant| tenant.resolved.as_ref().ok());
     let servers = BTreeMap::from_iter(usable.map(|tenant| (&tenant.server, &tenant.settings)));
 
     let mut findings = Vec::new();
     for (server, tenant) in servers {
         match PooledRole::read(&tenant.source_database().location()).await {
+            // `role` is `None` for a direct connection, and on MySQL.
             Ok(role) => findings.extend(role.map(|role| finding(server, role, section.connections_max))),
             Err(error) => {
                 let what = format!("warning: {server} was not checked for a pooler: {error}");

@@ -29,6 +29,7 @@ impl Tenant {
 
     /// Whether two listings say the same about the tenant.
     pub(crate) fn is_same(&self, other: &Tenant) -> bool {
+        // An unchanged row can become valid or invalid, when a conflicting row is removed or added.
         self.name == other.name && self.columns == other.columns && self.resolved.is_ok() == other.resolved.is_ok()
     }
 }
@@ -44,7 +45,7 @@ pub(crate) struct Listing {
     last_tenants: Vec<Tenant>,
 }
 
-/// A name, followed by a value for each of `Settings::tenant_columns`.
+/// A name, followed by a value for each of `Settings::tenant_columns`, which are placeholders such as `{schema}`.
 type Row = Vec<String>;
 
 impl Listing {
@@ -59,6 +60,7 @@ impl Listing {
         };
 
         let database = settings.source_database();
+        // `is_default` means that no setting names a database.
         let directory = (!database.is_default()).then(|| Directory::new(&database.location()));
         let directory = directory.transpose().map_err(|error| database.misconfigured(error))?;
 
@@ -95,6 +97,7 @@ impl Listing {
             rows.insert(vec![name.into()]);
         }
 
+        // All rows are resolved, because only that reveals a conflict with another tenant.
         let tenant = resolve(&self.settings, &rows).into_iter().find(|tenant| tenant.name == name);
         let unknown = || Error::invalid(format!("there is no tenant {name:?}"), "`postbox status` lists the tenants");
         Ok((tenant.ok_or_else(unknown)?, is_listed))
@@ -152,6 +155,7 @@ fn resolve(settings: &Settings, rows: &BTreeSet<Row>) -> Vec<Tenant> {
 
     for row in rows {
         let (name, columns) = row.split_first().expect("a row has a name");
+        // The set is sorted and has no identical rows, so rows with the same name are adjacent and differ in a value.
         if let Some(same) = tenants.last_mut().filter(|last| last.name == *name) {
             same.resolved = Err(Error::refused("it is listed twice, with different values", "list each tenant once"));
             continue;
@@ -184,6 +188,7 @@ mod tests {
     fn only_tenants_that_would_share_an_outbox_are_refused() {
         let config =
             "source.url = 'postgres://me@localhost/all'\ntenants = { query = 'SELECT 1', schema = '{schema}' }";
+        // Each row has a name and a schema. The result is sorted by name, so the invalid empty name comes first.
         let rows = [["a", "one"], ["b", "one"], ["c", "two"], ["d", "three"], ["d", "four"], ["", "five"]];
         let rows = BTreeSet::from_iter(rows.map(|row| row.map(String::from).to_vec()));
 

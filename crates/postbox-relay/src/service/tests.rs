@@ -35,18 +35,23 @@ async fn guards_apply_without_the_command_line() {
 
         let published = Selection { states: vec!["published".into()], ..Selection::default() };
         for request in [
+            // Only a retry may select all events, because it neither loses nor duplicates any.
             request(Verb::Discard, Selection::default()),
             request(Verb::Replay, Selection::default()),
+            // A published event cannot be discarded.
             request(Verb::Discard, published.clone()),
+            // `source.archive` is not set.
             OperationRequest { from_archive: true, ..request(Verb::Replay, published) },
         ] {
             assert_eq!(service.plan_operation(request, &mut |_| ()).await.err().unwrap().kind, ErrorKind::Invalid);
         }
 
+        // The outbox is empty, and an operation that changes no event is not logged. The closures ignore progress reports.
         let plan = service.plan_operation(request(Verb::Retry, Selection::default()), &mut |_| ()).await.unwrap();
         assert_eq!(plan.execute(&mut |_| ()).await.unwrap().events, 0);
         assert!(service.operation_log(10).await.value.is_empty());
 
+        // No relay has run, so the database has no stream to retire.
         assert_eq!(service.plan_retire("main").await.err().unwrap().kind, ErrorKind::Refused);
         assert_eq!(service.trace(uuid::Uuid::nil()).await.unwrap_err().kind, ErrorKind::EventNotFound);
         assert_eq!(service.check().await.problems(), 0);
@@ -58,6 +63,7 @@ async fn guards_apply_without_the_command_line() {
 async fn a_failed_database_does_not_hide_the_others() {
     let task = tokio::spawn(async {
         let folder = tempfile::tempdir().unwrap();
+        // `service` migrates only the first database, so this file never exists.
         let missing = format!("sources.b.url = 'sqlite:{}/missing.db'", folder.path().display());
         let service = service(folder.path(), &missing).await;
         let event = postbox::Event::new("order", "1", "order.placed").json_text("{}");

@@ -22,7 +22,8 @@ use std::sync::Arc;
 
 pub(crate) struct Outlets {
     builder: Builder,
-    /// Lets one turn send an event alone, to see whether it crashes the relay.
+    /// Tracks which turns have events in flight, so that one turn can send an event alone to see whether it crashes the
+    /// relay.
     in_flight: Arc<Hands>,
     by_stream: BTreeMap<String, Outlet>,
 }
@@ -44,6 +45,7 @@ impl Outlets {
 
         let mut by_stream = BTreeMap::new();
         for name in sample.stream.keys() {
+            // A route depends on the tenant, so `streams` builds one for each turn.
             let (sink, _) = ready_sink_and_route(sample, name)?;
             let sink = sink.into();
 
@@ -51,6 +53,8 @@ impl Outlets {
             by_stream.insert(name.clone(), outlet);
         }
 
+        // Turns are short, so `for_short_terms` lets a source clear its crash history whenever it releases its lease after
+        // publishing an event.
         let outlets = Outlets { builder, in_flight: for_short_terms(), by_stream };
         outlets.streams(sample)?;
         Ok(outlets)
@@ -67,6 +71,7 @@ impl Outlets {
 
     /// Builds a tenant's streams. Their connections close when they are dropped.
     pub(crate) fn streams(&self, tenant: &Settings) -> Result<Vec<NamedStream>, Failure> {
+        // The tenant shares no connections with others, so that the end of its turn closes them.
         let mut databases = separate_databases(self.in_flight.clone());
 
         let mut streams = Vec::new();
@@ -76,6 +81,8 @@ impl Outlets {
 
             let mut sink = sink.clone();
             if looks_for_consumers(tenant, name) {
+                // This sink fills the queues of the tenant's consumers. It uses the shared sink only if the stream prints by
+                // default, and only until there is a consumer.
                 sink = Arc::new(queue_sink(tenant, name, &route, sink)?);
             }
 

@@ -32,6 +32,7 @@ pub(super) struct Spans {
 
 impl Spans {
     pub(super) fn new(section: &OtlpSection) -> Result<Spans, Failure> {
+        // The configured URL may or may not end with the path.
         let base = section.url.expose_secret().trim_end_matches('/').trim_end_matches(TRACES_PATH);
         let headers = section.headers.iter().map(|(name, value)| (name.clone(), value.expose_secret().to_owned()));
 
@@ -60,6 +61,7 @@ impl Spans {
         let ended = SystemTime::now();
         for delivery in deliveries.iter().filter(|delivery| delivery.result != DeliveryResult::Ignored) {
             let Some(parent) = sampled_parent(delivery.event) else { continue };
+            // Of a URL, `public_name` keeps only the host, because the rest can hold a secret.
             let destination = public_name(delivery.destination.unwrap_or_default());
 
             let span = self.tracer.span_builder(format!("send {destination}").trim_end().to_owned());
@@ -93,6 +95,7 @@ fn attributes(stream: &str, sink: &'static str, destination: &str, delivery: &De
 
 /// The trace context that the writer stored with the event, if it is valid and sampled.
 fn sampled_parent(event: &Event) -> Option<Context> {
+    // The search in the raw text avoids parsing the JSON of events that have no trace.
     let headers = Some(event.headers()).filter(|headers| headers.contains("traceparent"))?;
     let headers: HashMap<String, serde_json::Value> = serde_json::from_str(headers).ok()?;
 

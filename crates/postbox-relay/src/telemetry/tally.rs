@@ -48,6 +48,7 @@ impl Tally {
                 counts.results_of(event_type, destination.unwrap_or_default())[index] += 1;
             }
 
+            // An event without a destination was ignored or could not be routed, so it was never sent.
             let is_final_attempt = destination.is_some() && result != DeliveryResult::Retried;
             if is_final_attempt {
                 counts.attempts[ATTEMPT_BOUNDS.partition_point(|bound| *bound < attempt)] += 1;
@@ -67,11 +68,13 @@ impl Tally {
 
 impl Counts {
     fn results_of(&mut self, event_type: &str, destination: &str) -> &mut [u64; RESULTS.len()] {
-        // Most destinations have no colon, and this check is cheaper than looking for a scheme.
+        // `public_name` reduces a URL to its host, because the rest can hold a secret. Most destinations have no colon, and
+        // this check is cheaper than looking for a scheme.
         let destination = if destination.as_bytes().contains(&b':') { public_name(destination) } else { destination };
         let found =
             self.pairs.binary_search_by(|pair| (&*pair.event_type, &*pair.destination).cmp(&(event_type, destination)));
 
+        // A name that equals `OTHER` gets no pair of its own, which could collide with the overflow series.
         let is_valid = |name: &str| name.len() <= NAME_BYTES_MAX && name != OTHER;
         let index = match found {
             Ok(index) => index,
@@ -115,6 +118,7 @@ mod tests {
         let counts = tally.counts();
         assert_eq!(counts.results().count(), (PAIRS_MAX + 1) * RESULTS.len());
         assert_eq!(counts.results().map(|(.., count)| count).sum::<u64>(), 1_001);
+        // These are the 900 types beyond `PAIRS_MAX`, and the one whose name is too long.
         assert!(counts.results().any(|series| series == (OTHER, OTHER, "published", 901)));
     }
 
@@ -129,6 +133,7 @@ mod tests {
 
         let counts = tally.counts();
         assert!(counts.results().any(|series| series == ("a", "example.com:8443", "retried", 1)));
+        // Only the attempts 2 and 21 count. The event `b` has no destination.
         assert_eq!((counts.attempts, counts.attempts_sum), ([0, 1, 0, 0, 0, 0, 1], 23));
     }
 }

@@ -100,7 +100,8 @@ impl Board {
         self.inner().working().filter_map(|entry| entry.reporters.get()?.get(stream)?.conflict_duration()).max()
     }
 
-    /// Whether no working tenant comes before this one.
+    /// Whether this is the first working tenant by name. Its destinations are compared at every interval, and those of the
+    /// others less often, because each comparison takes a connection.
     pub(super) fn is_first_tenant(&self, name: &str) -> bool {
         self.inner().working().next().is_some_and(|first| first.name == name)
     }
@@ -144,7 +145,8 @@ impl Inner {
 }
 
 impl Entry {
-    /// The reporters of the tenant's destinations, by stream. They outlast its turns.
+    /// The tenant's reporters, by stream. A reporter stores where this relay sends a stream, and compares that with what
+    /// other relays have stored. They outlast the tenant's turns, because the comparisons continue between turns.
     pub(super) fn reporters(&self, settings: &Settings) -> &BTreeMap<String, Arc<Reporter>> {
         let reporter = |name: &String| (name.clone(), Arc::new(Reporter::new(settings, name)));
         self.reporters.get_or_init(|| settings.stream.keys().map(reporter).collect())

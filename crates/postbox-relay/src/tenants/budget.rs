@@ -39,14 +39,16 @@ enum State {
 }
 
 impl Budget {
+    /// The relays share one limit, so the capacity changes with their number. It may fall below what is in use.
     pub(super) fn set_capacity(&self, capacity: usize) {
         self.counts().capacity = capacity;
         self.changed.notify_one();
     }
 
-    /// Waits for the connections. One request at a time is granted even if it exceeds the capacity.
+    /// Waits for the connections. If none are in use, even a request above the capacity is granted, or it would starve.
     pub(super) async fn take(&self, connections: usize) -> Grant<'_> {
         self.counts().wanted += connections;
+        // The grant exists before the wait, so that a cancelled call takes its request out of `wanted`.
         let mut grant = Grant { budget: self, connections, state: State::Wanted };
 
         let _next = self.queue.lock().await;
@@ -88,6 +90,7 @@ impl Grant<'_> {
         let mut counts = self.budget.counts();
         let demand = counts.used - counts.leaving + counts.wanted;
         let is_oversubscribed = demand > counts.capacity;
+        // A holder that exceeds the capacity on its own may stay while nobody else needs connections.
         let has_competitors = demand > self.connections;
 
         if self.state == State::Used && is_oversubscribed && has_competitors {

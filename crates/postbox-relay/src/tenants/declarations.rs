@@ -27,6 +27,7 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
         loop {
             let renewed = within_budget(server, &queues, timeout(QUERY_TIMEOUT, queues.renew())).await;
             let has_queue = matches!(renewed, Ok(Ok(roster)) if roster.has_queue());
+            // Renewing after a third of the lifetime leaves time for retries before the declarations expire.
             sleep(if has_queue { TENANT_LIFETIME / 3 } else { RETRY_INTERVAL }).await;
         }
     };
@@ -36,9 +37,11 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
         () = renew => {}
     }
 
+    // Withdrawing saves the application's next release from waiting until these declarations expire.
     let _ = timeout(WITHDRAWAL_TIMEOUT, within_budget(server, &queues, queues.withdraw())).await;
 }
 
+/// Disconnects before it gives the reservation back, so that an idle tenant holds no connection outside the budget.
 async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> T {
     let _connection = server.reserve_connection().await;
 

@@ -29,7 +29,8 @@ pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, tenant: Arc<
     sleep(INTERVAL.mul_f64(hash as f64 / u64::MAX as f64)).await;
 
     for tick in hash % IDLE_INTERVALS.. {
-        // The count is also 1 if the relays cannot find each other, but then no tenant is `Own`.
+        // A relay that is alone has nothing to compare with. The count is also 1 if the relays cannot find each other, but
+        // then no tenant is `Own`, that is, assigned to this relay.
         let is_alone = context.relays.count() == 1 && context.relays.assignment(&entry.name) == Assignment::Own;
         let is_due = !is_alone && (tick % IDLE_INTERVALS == 0 || context.board.is_first_tenant(&entry.name));
         // Urgent: there is something to record, or an answer is due. Contested: another destination was in use recently.
@@ -37,6 +38,7 @@ pub(super) async fn run(context: Arc<Context>, server: Arc<Server>, tenant: Arc<
         let is_working = entry.health().error.is_none();
 
         if is_working && (is_due || is_urgent) {
+            // This takes a place in the server's budget of connections, for the one that `admin` opens.
             let _connection = server.reserve_connection().await;
 
             if let Ok(admin) = settings.source_database().open_admin() {

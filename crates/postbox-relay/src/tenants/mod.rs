@@ -51,7 +51,7 @@ pub(crate) struct Tenants {
     servers: BTreeMap<String, Arc<Server>>,
     /// The listed tenants, by name. Dropping the sender stops a visitor.
     served: BTreeMap<String, (Tenant, watch::Sender<()>)>,
-    /// A hash of the tenants that have a visitor.
+    /// A hash of the tenants that have a visitor. Relays compare it to learn whether they have found the same tenants.
     digest: u64,
     visitors: JoinSet<Stopped>,
 }
@@ -59,8 +59,11 @@ pub(crate) struct Tenants {
 /// What all visitors share.
 struct Context {
     section: TenantsSection,
+    /// Each stream's sink and counters, which the turns of all tenants share.
     outlets: Outlets,
+    /// How many connections one tenant's turn needs.
     connections: TenantConnections,
+    /// Whether all tenants have the same URL, so that one connection can probe them all.
     shares_url: bool,
     relays: Relays,
     board: Arc<Board>,
@@ -71,6 +74,7 @@ impl Tenants {
     pub(crate) fn new(settings: &Settings) -> Result<Option<Tenants>, Failure> {
         let Some(section) = settings.tenants.clone() else { return Ok(None) };
         settings.validate()?; // a program may have created the settings without `load`
+        // The real tenants are not listed yet, so the shared parts are built from the settings of a made-up one.
         let sample = settings.sample_tenant()?.settings;
 
         let context = Context {
@@ -151,7 +155,8 @@ impl Tenants {
             }
         }
 
-        // After a change, the relays' listings differ until each has read its own again.
+        // Only the first relay sends notifications. After a change, the relays' listings differ until each has read its own
+        // again. If they differ for longer, the first relay with each listing notifies, so that no tenant is left out.
         let grace_period = 2 * self.context.section.refresh_interval + MEMBERSHIP_TIMEOUT;
         self.context.board.set_first_relay(relays.is_first(grace_period));
     }
@@ -181,6 +186,7 @@ impl Tenants {
             tracing::warn!("{}", Listing::EMPTY);
         }
 
+        // A tenant whose columns in the listing have changed is removed here, and started again with its new settings.
         let before = self.served.len();
         self.served.retain(|name, (known, _)| listed.get(name).is_some_and(|tenant| tenant.is_same(known)));
         let removed = before - self.served.len();
@@ -211,9 +217,11 @@ impl Tenants {
         let entry = context.board.add(&tenant.name);
         let (stop, stopped) = watch::channel(());
 
+        // A tenant whose values give no valid settings gets no visitor, and is shown as failing.
         match &tenant.resolved {
             Ok(settings) => {
                 let server = self.servers.entry(settings.server.clone()).or_insert_with(|| Server::new(context));
+                // Between turns, this checks that all relays send the tenant's streams to the same destinations.
                 let comparisons = destinations::run(context.clone(), server.clone(), settings.clone(), entry.clone());
                 let visitor = Visitor::new(context.clone(), server.clone(), settings.clone(), entry, stopped);
 

@@ -32,6 +32,7 @@ pub(super) struct Plan {
     /// Retention is due.
     pub(super) is_maintenance: bool,
     /// How long the start may take, and then the first result. A slow server, a large backlog or a slow send needs more.
+    /// It begins at `SLICE`, and doubles after each turn that finds work, but has no result.
     pub(super) progress_timeout: Duration,
     /// A tenant that has had no event for this long is idle.
     pub(super) idle_after: Duration,
@@ -87,6 +88,8 @@ impl Plan {
         let Progress { start_took, age, quiet_for, has_result, .. } = progress;
         let by_age = |yield_after: Duration, end_after: Duration| verdict(age >= yield_after, age >= end_after);
 
+        // `standby_max` outlasts a crashed relay's lease. A `progress_timeout` that has grown may extend the wait, but
+        // must not keep other tenants waiting beyond `SLICE_MAX`.
         if !progress.has_started {
             let may_yield = start_took >= self.progress_timeout.min(SLICE_MAX);
             let must_end = start_took >= self.standby_max.max(self.progress_timeout);
@@ -94,16 +97,21 @@ impl Plan {
         }
 
         let slice = (start_took * SLICE_PER_START).clamp(SLICE, SLICE_MAX);
+        // A busy tenant would never become idle, so the turn must end for the other relay to get the leases.
         if progress.is_foreign && age >= slice {
             return Verdict::End;
         }
         if self.is_maintenance && !progress.is_retention_done {
             return by_age(MAINTENANCE_SLICE, MAINTENANCE_MAX);
         }
+        // The probe has found events, so silence before the first result suggests a slow read or send, and not an idle
+        // tenant.
         if self.has_work && !has_result && age < self.progress_timeout {
             return by_age(SLICE_MAX, self.progress_timeout);
         }
 
+        // If more events are likely, staying saves the next probe and start. A quiet turn still yields to any waiting
+        // tenant.
         let idle_after = if self.expects_more(progress) { self.idle_after.max(QUIET) } else { QUIET };
         let may_yield = age >= slice || quiet_for >= QUIET;
         let must_end = quiet_for >= idle_after;

@@ -49,8 +49,9 @@ impl Relays {
         self.state().roll.as_ref().map_or(1, |roll| roll.all.len().max(1))
     }
 
-    /// Whether no other relay is known to come before this one. Once the listings have differed for `grace_period`, only
-    /// peers count, because the others cannot report on all of this relay's tenants.
+    /// Whether no other relay is known to come before this one, which then sends the notifications. Listings differ briefly
+    /// after each change. Once they have differed for `grace_period`, only peers count, because the others cannot report on
+    /// all of this relay's tenants.
     pub(super) fn is_first(&self, grace_period: Duration) -> bool {
         let state = self.state();
         let Some(Roll { me, all, peers }) = &state.roll else { return true };
@@ -64,11 +65,13 @@ impl Relays {
         let state = self.state();
         let Some(Roll { me, all, peers }) = &state.roll else { return Assignment::Open };
 
+        // `key_of` is the engine's hash of an aggregate. Here it serves as a hash that is the same in every process.
         let weight = |relay: &&u16| postbox_engine::key_of(&relay.to_string(), tenant);
         let is_owner_among = |relays: &[u16]| relays.iter().max_by_key(weight) == Some(me);
         if is_owner_among(all) {
             Assignment::Own
         } else if is_owner_among(peers) {
+            // The owner has another listing. Only the highest-ranking peer stands in, so that the peers do not all compete.
             Assignment::Open
         } else {
             Assignment::Foreign
@@ -112,6 +115,7 @@ mod tests {
 
         assert_eq!(BTreeSet::from_iter(shares.iter().flatten()).len(), 300);
         assert_eq!(shares.iter().map(BTreeSet::len).sum::<usize>(), 300);
+        // An even share is 100 tenants, which hashing only approximates.
         assert!(shares.iter().all(|share| share.len() > 70));
 
         assert!(share(0, &[0, 2]).is_superset(&shares[0]));

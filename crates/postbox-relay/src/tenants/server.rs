@@ -49,11 +49,14 @@ impl Server {
         Arc::new(server)
     }
 
+    /// `connections_max` limits all relays together. Turns get what the probes and the listing leave of this relay's share.
     pub(super) fn share_among(&self, relays: usize) {
         let share = self.connections_max / relays;
+        // The minimum is two, so that a probe that hangs leaves a connection for the other tenants.
         let probes = (share / PROBE_DIVISOR).max(TenantsSection::PROBE_CONNECTIONS_MIN);
 
         self.probes.set_capacity(probes);
+        // The listing's connection counts on every server, because any of them may have the listing.
         self.turns.set_capacity(share.saturating_sub(probes + TenantsSection::LISTING_CONNECTIONS));
         self.idle_max.store(if self.shares_url { probes } else { 0 }, Relaxed);
     }

@@ -26,6 +26,7 @@ const TICK: Duration = Duration::from_millis(50);
 
 /// How a turn went.
 pub(super) struct Outcome {
+    /// Whether the streams finished their sends, or abandoned events in flight.
     pub(super) stopped: Stopped,
     /// The turn at its end.
     pub(super) progress: Progress,
@@ -82,6 +83,8 @@ impl<'a> Turn<'a> {
         for (position, NamedStream { name, stream, .. }) in context.outlets.streams(settings)?.into_iter().enumerate() {
             let stream = for_turn(stream, options.clone());
             let admin = settings.source_database().open_admin()?;
+            // The reporter stores where this relay sends the stream, so that relays with different destinations are
+            // detected.
             let reporter = entry.reporters(settings)[&*name].clone();
             reporter.watch(stream.counters());
 
@@ -119,6 +122,7 @@ impl<'a> Turn<'a> {
                 self.note_end(ended);
             }
             let progress = self.observe();
+            // The grant includes extra connections for starting the streams, which are no longer needed after a result.
             if progress.has_result {
                 grant.reduce_to(self.context.connections.running);
             }
@@ -128,6 +132,7 @@ impl<'a> Turn<'a> {
 
             match plan.decide(progress) {
                 Verdict::End => break,
+                // `Yield` ends the turn only if another tenant needs its connections.
                 Verdict::Yield if grant.must_make_room() => break,
                 Verdict::Yield | Verdict::Continue => {}
             }
@@ -139,7 +144,8 @@ impl<'a> Turn<'a> {
             return outcome;
         }
 
-        // A slow send keeps these connections, so waiting tenants need those of another turn.
+        // `must_make_room` may have promised these connections to waiting tenants. A slow send has now kept them for a whole
+        // time slice, so `stay` withdraws the promise, and another turn makes room instead.
         grant.stay();
         drain.await
     }
@@ -159,6 +165,7 @@ impl<'a> Turn<'a> {
         }
         self.entry.health().outages.clear();
 
+        // Only a turn that has completed its retention may replace or clear the retention error of an earlier turn.
         if self.outcome.progress.has_started && self.outcome.progress.is_retention_done {
             let mut shards = self.streams.iter().flat_map(|stream| stream.counters.shards());
             self.entry.set_retention_error(shards.find_map(|(_, shard)| shard.source().retention_trouble()));
@@ -193,7 +200,8 @@ impl<'a> Turn<'a> {
         for stream in self.streams.iter_mut().filter(|stream| stream.stop.is_some()) {
             let delta = move_to_totals(&stream.counters, &self.context.outlets.get(&stream.name).totals);
 
-            // A stream would keep trying through an outage, with connections that other tenants could use.
+            // `failures` counts errors of the source, so this stream has lost its lease or cannot acquire it. It is stopped,
+            // because it would keep trying through the outage, with connections that other tenants could use.
             if delta.failures > 0 && !delta.leading {
                 *error = delta.last_error.or(error.take());
                 stream.stop = None;
@@ -206,8 +214,9 @@ impl<'a> Turn<'a> {
             *has_failed_events |= failed > 0;
             progress.has_result |= delta.published + failed > 0 || delta.paused;
 
-            // No relay can run a halted stream.
+            // A closed stream is halted or being resharded. No relay can run it, so the turn does not wait for it to start.
             if stream.counters.closed().is_none() {
+                // A tenant's stream has only one shard.
                 let shards = stream.counters.shards();
                 has_started &= delta.leading;
                 progress.is_retention_done &=
@@ -225,6 +234,7 @@ impl<'a> Turn<'a> {
             }
         }
 
+        // The time that the streams take to start counts neither as quiet time nor towards the turn's age.
         if is_active || !progress.has_started {
             self.active_at = Instant::now();
         }
@@ -235,6 +245,8 @@ impl<'a> Turn<'a> {
 
         progress.age = self.began.elapsed().saturating_sub(progress.start_took);
         progress.quiet_for = self.active_at.elapsed();
+        // The policy does not wait for more events after a lone event of an idle tenant. It also ends the turn of a foreign
+        // tenant, which is assigned to another relay, after one time slice.
         progress.has_one_event_at_most = !*has_failed_events && self.streams.iter().all(|stream| stream.claimed <= 1);
         progress.is_foreign = self.context.relays.assignment(&self.entry.name) == Assignment::Foreign;
         *progress

@@ -4,6 +4,9 @@
 //! The relays divide the tenants: an `Own` tenant is assigned to this relay, and a `Foreign` one to another. A probe finds
 //! `has_work` if an event could be sent now, `needs_relay` if that stream also has no relay, and `is_served` if a relay holds
 //! the lease of some stream. Its result `is_assumed` if the query took too long.
+//!
+//! The third assignment, `Open`, leaves a tenant to whichever relay finds its events first. Maintenance is a turn for
+//! retention. A turn `has_started` once its streams hold their leases, and `has_result` once a send has had an outcome.
 
 use super::Context;
 use super::board::{Activity, Entry};
@@ -24,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-/// Another relay's tenant is probed once in this many intervals.
+/// Another relay's tenant is still probed once in this many intervals, in case that relay leaves its events waiting.
 const FOREIGN_INTERVALS: u32 = 8;
 
 /// A failing tenant is probed at most this many intervals apart.
@@ -65,7 +68,8 @@ pub(super) struct Visitor {
     failures: u32,
     /// Why the last turn failed. A probe that succeeds does not disprove it.
     turn_error: Option<String>,
-    /// It doubles with each turn that finds work, but has no result.
+    /// How long a turn may take to start, and then to get its first result. It begins at one time slice (`SLICE`), and
+    /// doubles with each turn that finds work but has no result, so that a slow tenant eventually gets enough time.
     progress_timeout: Duration,
     /// A turn has waited in vain for the lease that another relay still holds.
     has_stood_by: bool,
@@ -108,6 +112,8 @@ impl Visitor {
         let context = self.context.clone();
         let entry = self.entry.clone();
 
+        // Two jobs run regardless of turns: deleting expired inbox, request and queue rows, and renewing the declarations
+        // of the configured consumers.
         let expire = unless_closed(self.stopped.clone(), expiry::run(&context, &server, &tenant.settings, &entry));
         let declare = declarations::run(&server, &tenant.settings, self.stopped.clone());
 
@@ -120,9 +126,11 @@ impl Visitor {
         // The name spreads the probes over the interval.
         let offset = postbox_engine::key_of("probe", &self.entry.name) as f64 / u64::MAX as f64;
         let mut tick = Instant::now() + interval.mul_f64(offset);
+        // Starting at the largest threshold makes the first tick visit the tenant, even a foreign one.
         let mut skipped = FOREIGN_INTERVALS;
 
         while self.unless_stopped(sleep_until(tick)).await.is_some() {
+            // An earlier turn has ended by itself, so its outcome says nothing about the shutdown.
             self.outcome = Stopped::Clean;
             let is_foreign = self.assignment() == Assignment::Foreign;
             self.entry.health().activity = if is_foreign { Activity::Elsewhere } else { Activity::Idle };
@@ -168,10 +176,12 @@ impl Visitor {
         let stands_by = assignment == Assignment::Own && !self.has_stood_by;
         let has_work = if stands_by { probed.has_work } else { probed.needs_relay };
         if assignment == Assignment::Foreign {
+            // The assigned relay reports these errors now. This one may never run the turn that would clear them.
             self.turn_error = None;
             self.entry.set_retention_error(None);
         }
 
+        // One tenant per server has the maintenance permit. The others stay due, and try again at their next visit.
         let server = self.server.clone();
         let is_due = assignment != Assignment::Foreign && self.maintenance_at <= Instant::now() && !probed.is_served;
         let maintenance = if is_due { server.maintenance.try_acquire().ok() } else { None };
@@ -197,6 +207,7 @@ impl Visitor {
         let probe_error = probed.is_assumed.then(|| SLOW_PROBE.into());
         self.report(self.turn_error.clone().or(probe_error));
 
+        // After a turn with results, `probed` is outdated. The next visit updates the status from a new probe.
         if !progress.has_result {
             self.update_status(probed).await;
         }
@@ -210,6 +221,7 @@ impl Visitor {
         };
 
         let server = &self.server;
+        // A failing tenant may hang again. The extra permit keeps such tenants from using up the probes' connections.
         let _failing = if self.failures > 0 { server.failing.acquire().await.ok() } else { None };
         let _connection = server.probes.take(1).await;
         within_timeout(Box::pin(server.probe(probe))).await
@@ -243,6 +255,7 @@ impl Visitor {
             self.maintenance_at = now + 2 * self.context.section.probe_interval;
         }
         if has_failed_events {
+            // The failures have changed the status, so the next update must read it.
             self.status_at = now;
         }
 
@@ -259,6 +272,7 @@ impl Visitor {
     async fn run_turn(&self, plan: Plan, maintenance: Option<SemaphorePermit<'_>>) -> Option<Outcome> {
         let connections = self.context.connections;
         self.entry.health().activity = Activity::Waiting;
+        // The `starting` connections are extra ones, which close once the streams have started.
         let grant = self.unless_stopped(self.server.turns.take(connections.running + connections.starting)).await?;
         self.entry.health().activity = Activity::Running;
 
@@ -278,7 +292,8 @@ impl Visitor {
         })
     }
 
-    /// Most tenants have nothing to report, which saves their status query.
+    /// Reads the status only if it `is_worth_reporting`: a stream is paused, or has an event that is neither published nor
+    /// discarded. That saves the query for most tenants. An assumed probe proves nothing, so the last status stays.
     async fn update_status(&mut self, probed: Probed) {
         let now = Instant::now();
 

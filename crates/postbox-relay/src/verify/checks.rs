@@ -3,6 +3,9 @@
 //! `postbox verify` runs them on a `Trial`, a scratch outbox and destination. `trial.expect` waits until events have
 //! arrived, and fails the check otherwise. `trial.prepare` waits for a precondition, without which the check is only
 //! unverified.
+//!
+//! For each relay, `affected` counts the messages that its injected fault has hit. `accepted` counts those that the broker
+//! took, even if the acknowledgement was lost. `trial.copies` lists an event's deliveries.
 
 use super::faults::{Fault, POISON};
 use super::trial::{Stop, Trial};
@@ -134,6 +137,7 @@ async fn duplicate(trial: &mut Trial) -> Verdict {
     flush(trial).await?;
     trial.expect(std::slice::from_ref(&repeated)).await?;
 
+    // `header` is the event id as a consumer would read it from the message.
     let ids = Vec::from_iter(trial.copies(&repeated).map(|copy| copy.header.parse().ok()));
     require(ids.iter().all(|id| *id == Some(repeated.id)), "a copy of the event arrived with another id")?;
 
@@ -147,6 +151,7 @@ async fn duplicate(trial: &mut Trial) -> Verdict {
 }
 
 async fn failover(trial: &mut Trial) -> Verdict {
+    // The outage keeps the first relay from sending, so its claimed events are still unpublished when it is killed.
     let victim = trial.start_relay(Fault::Outage)?;
     trial.prepare("acquired a lease", || victim.counters.snapshot().leading).await?;
     trial.start_relay(Fault::None)?;
@@ -180,6 +185,7 @@ async fn commit_order(trial: &mut Trial) -> Verdict {
     let events = Vec::from_iter((0..AGGREGATES).chain(0..AGGREGATES).map(event));
     let (first, second) = events.split_at(AGGREGATES as usize);
 
+    // `race` publishes `second` before `first`, but commits `first` before `second`.
     // A running relay could read the first transaction before the second one commits, and so hide a swap.
     trial.application.race(first, second).await?;
     trial.start_relay(Fault::None)?;

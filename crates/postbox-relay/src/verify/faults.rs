@@ -24,7 +24,7 @@ pub(super) struct Faults(Mutex<State>);
 #[derive(Clone, Copy, Default)]
 pub(super) struct State {
     fault: Fault,
-    /// The messages that a fault has affected.
+    /// The messages that a `Fault` has affected. A check waits for this count, to know that the relay has met the fault.
     pub(super) affected: u64,
     /// The messages that the broker has accepted, including those whose acknowledgement was lost.
     pub(super) accepted: u64,

@@ -1,4 +1,6 @@
 //! A destination in memory. It stands in for a sink that cannot be read back, so that the database side is still tested.
+//!
+//! In `postbox verify`, the relays send to it as a `Sink`, and the verifier reads a clone of it as a `Scratch` destination.
 
 use crate::monitor::locked;
 use async_trait::async_trait;
@@ -6,6 +8,7 @@ use postbox_engine::{Limits, Message, SendError, Sink};
 use postbox_sinks::scratch::{ReadBack, Scratch};
 use std::sync::{Arc, Mutex};
 
+/// Holds the event id and the body of each message that the verifier has not read yet.
 #[derive(Clone, Default)]
 pub(super) struct MemoryBroker(Arc<Mutex<Vec<ReadBack>>>);
 

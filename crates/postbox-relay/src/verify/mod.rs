@@ -33,9 +33,11 @@ type Progress<'a> = &'a dyn Fn(&str);
 pub(crate) struct Plan {
     stream: String,
     sink: &'static str,
+    /// The scratch outbox, on the same server as the live one.
     sandbox: Arc<Sandbox>,
     /// The user has created the destination, and will remove it.
     keeps_destination: bool,
+    /// The live outbox uses PostgreSQL's `commit_order`, which adds a check.
     has_commit_order: bool,
     trial: Trial,
 }
@@ -61,6 +63,7 @@ impl Plan {
             require_scratch_name(destination)?;
         }
 
+        // The low bits of a version 7 UUID are random.
         let suffix = format!("{:08x}", uuid::Uuid::now_v7().as_u128() as u32);
         let (sink, _) = streams::sink_and_route(settings, name)?;
         let scratch = sink.into_scratch(destination.unwrap_or(&format!("{DESTINATION_MARK}-{suffix}")));
@@ -75,7 +78,7 @@ impl Plan {
         let sandbox = Arc::new(Sandbox::new(&database.location(), database.section.retention)?);
         sandbox.probe().await?;
 
-        // This command's role needs no privilege on the live outbox.
+        // This command's role may lack the privilege to read the live outbox, so a failure only leaves out one check.
         let has_commit_order = Service::new(settings).has_commit_order(settings.database_of(stream)).await;
         let has_commit_order = has_commit_order.unwrap_or_else(|error| {
             tracing::warn!(%error, "the check commit_order is left out");
@@ -86,6 +89,8 @@ impl Plan {
             stream.shards = Some(2); // so that both relays send
         }
 
+        // A broker in memory stands in for a sink that cannot be read back. The checks can then still find a violation,
+        // but none passes, because they say nothing about the real sink.
         let stand_in = scratch.is_none().then(MemoryBroker::default);
         let reader: Box<dyn Scratch> = scratch.unwrap_or_else(|| Box::new(stand_in.clone().unwrap_or_default()));
         let trial = Trial::new(scratch_settings, sandbox.clone(), reader, stand_in, timeout);
@@ -163,6 +168,7 @@ impl Plan {
                 )
             })?;
             created.destination = true;
+            // The broker may have chosen another name than the one in the planned route.
             self.trial.route_to_destination();
         }
 
@@ -177,6 +183,7 @@ impl Plan {
     }
 
     async fn run_checks(&mut self, progress: Progress<'_>) -> Result<Report, Failure> {
+        // One event without faults keeps a configuration problem from being reported as a broken guarantee.
         progress("sending a first event");
         checks::first_event(&mut self.trial).await.map_err(|(Stop::Violation(problem) | Stop::Error(problem))| {
             Failure::failed(format!("the checks cannot run: {problem}")).remedy("run `postbox check`")
@@ -196,6 +203,7 @@ impl Plan {
                 ),
                 Ok(evidence) => (Outcome::Passed, evidence),
                 Err(Stop::Violation(problem)) => (Outcome::Failed, problem),
+                // The check itself could not continue, so the guarantee is neither shown nor refuted.
                 Err(Stop::Error(problem)) => (Outcome::NotVerified, problem),
             };
 
@@ -230,6 +238,7 @@ impl Plan {
 }
 
 fn require_scratch_name(destination: &str) -> Result<(), Failure> {
+    // The name becomes a route's topic, where a placeholder would send events to other destinations than the one read.
     let is_template = destination.contains(['{', '}']);
     if destination.contains(DESTINATION_MARK) && !is_template {
         return Ok(());

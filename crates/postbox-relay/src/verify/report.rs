@@ -1,4 +1,4 @@
-//! The results of a run, as text, JSON and JUnit XML.
+//! The results of a run of `postbox verify`, as text, JSON and JUnit XML.
 
 use crate::escape;
 use serde::Serialize;
@@ -9,12 +9,14 @@ use serde_json::{Value, json};
 pub(super) enum Outcome {
     Passed,
     Failed,
+    /// An error stopped the check, or it passed only with a destination in memory, because the sink cannot be read back.
     NotVerified,
 }
 
 #[derive(Debug, Serialize)]
 pub(super) struct CheckResult {
     pub(super) name: &'static str,
+    /// The guarantee under test, such as "A rollback leaves nothing". These fixed sentences need no escaping.
     pub(super) claim: &'static str,
     pub(super) outcome: Outcome,
     /// The evidence, or the problem.

@@ -46,6 +46,8 @@ impl Application for DefectiveApplication {
     }
 
     async fn race(&self, first: &[TestEvent], second: &[TestEvent]) -> Result<(), SourceError> {
+        // In a real race, `second` publishes first and commits last. SQLite has only one writer, so this writes the events
+        // in the order in which the relay should find them.
         let order = if self.defect == Defect::KeepsPublishingOrder { [second, first] } else { [first, second] };
         self.inner.write(&order.concat(), true).await
     }
@@ -125,6 +127,7 @@ async fn run(name: &str, defect: Defect, timeout_s: u64) -> Result<String, Stop>
 
     let trial = &mut plan.trial;
     trial.application = Arc::new(DefectiveApplication { inner: trial.application.clone(), defect });
+    // The new `MemoryBroker` is only a placeholder while the real destination is wrapped.
     let inner = std::mem::replace(&mut trial.destination, Box::new(super::MemoryBroker::default()));
     trial.destination = Box::new(DefectiveDestination { inner, defect, first: None, delayed: Vec::new(), passed: 0 });
 
@@ -141,6 +144,7 @@ async fn assert_fails(name: &str, defect: Defect, timeout_s: u64, expected: &str
 
 #[tokio::test]
 async fn each_check_fails_on_its_defect() {
+    // The third argument is the timeout in seconds. The check `outage` writes 60 events, and `failover` writes 100.
     tokio::join!(
         assert_fails("rollback", Defect::RollbackCommits, 60, "rolled-back transaction was delivered"),
         assert_fails("outage", Defect::LosesMessages, 15, "of 60 committed events did not arrive"),

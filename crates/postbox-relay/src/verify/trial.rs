@@ -1,4 +1,6 @@
 //! The steps that checks are made of: write events, start and kill relays, and read the destination back.
+//!
+//! Each check of `postbox verify` tests one guarantee on a temporary ("scratch") outbox and destination.
 
 use super::faults::{Fault, Faults};
 use super::memory::MemoryBroker;
@@ -66,6 +68,7 @@ impl Application for Sandbox {
         self.create_inbox().await?;
         let mut effects = 0;
         for id in deliveries {
+            // Each call returns the event's total so far, so the last result counts.
             effects = Sandbox::consume(self, *id).await?;
         }
         Ok(effects)
@@ -111,6 +114,7 @@ pub(super) struct Trial {
     pub(super) arrivals: Vec<Arrival>,
     pub(super) service: Service,
     pub(super) timeout: Duration,
+    /// Replaces a sink that has no scratch destination to read back.
     stand_in: Option<MemoryBroker>,
     processes: Vec<Process>,
     relays_started: u32,
@@ -137,7 +141,7 @@ impl Trial {
         }
     }
 
-    /// A broker may have chosen the destination's name when it was created.
+    /// Points all routes at the scratch destination, whose name the broker may have chosen when it was created.
     pub(super) fn route_to_destination(&mut self) {
         if self.uses_stand_in() {
             return;
@@ -162,6 +166,7 @@ impl Trial {
         let faults = Arc::<Faults>::default();
         faults.set(fault);
         let wrap = |mut sink: Box<dyn Connector>| {
+            // This keeps the test messages from reaching any other destination.
             sink.aim_at_scratch();
             let sink: Box<dyn DynSink> = match &self.stand_in {
                 Some(stand_in) => Box::new(stand_in.clone()),
@@ -172,6 +177,7 @@ impl Trial {
 
         let streams = streams::build_wrapped(&settings, &wrap).map_err(|failure| Stop::Error(failure.what))?;
         let runner = Runner::of_streams(streams);
+        // The scratch settings have a single stream.
         let relay = Relay { faults, counters: runner.counters().remove(0).1 };
 
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
@@ -182,6 +188,7 @@ impl Trial {
         Ok(relay)
     }
 
+    /// Drops the relay's `Process`, and with it its runtime. Each relay has its own `faults`, which identify it.
     pub(super) fn kill(&mut self, relay: &Relay) {
         self.processes.retain(|process| !Arc::ptr_eq(&process.relay.faults, &relay.faults));
     }
@@ -189,6 +196,7 @@ impl Trial {
     /// Stops all relays gracefully.
     pub(super) async fn stop_relays(&mut self) {
         while let Some(mut process) = self.processes.pop() {
+            // Dropping the sender is the stop signal.
             process.stop.take();
             let _ = (&mut process.task).await; // the checks have judged the relay by its deliveries
         }

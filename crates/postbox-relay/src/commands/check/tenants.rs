@@ -22,6 +22,7 @@ pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failu
 
     // The reports are sorted with the most problems first.
     let (failed, passed) = reports.split_at(reports.partition_point(|(_, report)| report.problems() > 0));
+    // The pooler check connects through one tenant of each server, so it gets only the tenants that have passed.
     listed.retain(|tenant| failed.iter().all(|(name, _)| *name != tenant.name));
     overall.findings.extend(check_tenant_poolers(settings, &listed).await);
 
@@ -45,6 +46,7 @@ pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failu
         print(&String::from_iter(findings.map(|finding| line(&finding))))?;
     }
 
+    // The two counts are not added, because `overall` has the summary line, which repeats the tenants' failure.
     let problems = overall.problems().max(failed.iter().map(|(_, report)| report.problems()).sum());
     let is_misconfigured = overall.misconfigured || failed.iter().any(|(_, report)| report.misconfigured);
     conclude(problems, is_misconfigured)

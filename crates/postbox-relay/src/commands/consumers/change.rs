@@ -26,6 +26,7 @@ impl Change {
         }
 
         self.confirm.ask(&preview)?;
+        // The server may have closed the connection during the prompt.
         membership.reconnect().await?;
         Ok(true)
     }
@@ -39,6 +40,7 @@ pub(super) async fn add(service: &Service, Add { name, types, topics, past, chan
     membership.plan_add(&name, &options).await?;
 
     if past.since.is_some() {
+        // The backfill declares the consumer itself, before it copies the events.
         let request = BackfillRequest { declaration: Some(options), ..past.request(name) };
         return run_backfill(membership, &request, &past, &change).await;
     }
@@ -67,6 +69,7 @@ impl Past {
             consumer,
             declaration: None,
             selection: Selection { stream: self.stream.clone(), since: self.since, ..Selection::default() },
+            // Events whose ids may have expired from the inbox are left out, with a warning.
             allows_repeats: false,
             only_ignored: false,
         }
@@ -91,7 +94,8 @@ async fn run_backfill(
         console::warning(&warning);
     }
 
-    // An event is late if the consumer has applied a newer one of its aggregate. That is expected of ignored events.
+    // An event is late if the consumer has applied a newer one of its aggregate. That is expected of events that the
+    // consumer has ignored because of their type.
     let allows_late = past.allow_late || request.only_ignored;
     if plan.late > 0 && !allows_late {
         return Err(Failure::failed(format!("nothing was changed: {}", plan.lateness(name))).remedy(
@@ -105,6 +109,7 @@ async fn run_backfill(
     let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing.len());
     if change.is_approved(&mut membership, &preview).await? {
         let done = Box::pin(membership.backfill(request)).await?;
+        // Workers may have applied newer events since the preview.
         if done.late > plan.late {
             console::warning(&done.lateness(name));
         }

@@ -148,7 +148,8 @@ struct Change {
     confirm: Confirm,
 }
 
-/// A list would be taken for one type, and the consumer would ignore every event.
+/// Refuses `--type a,b`. An event type may contain a comma, so the text is not split as `--topic` is. Taken as one type,
+/// such a list would make the consumer ignore every event.
 fn one_type(text: &str) -> Result<String, String> {
     if text.contains(',') {
         return Err("repeat --type for each type; declare a type with a comma in SQL".into());

@@ -56,6 +56,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     };
     // A replay that names one consumer goes straight into its queue.
     if let Some(backfill) = replay::for_one_consumer(service, &request, replay.allow_repeats)? {
+        // `None` asks for a dry run.
         let confirm = (!args.dry_run).then_some(args.confirm);
         return Box::pin(replay::run(service, &backfill, request.reason, confirm, args.format.json)).await;
     }
@@ -63,10 +64,14 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
     let total = plan.total();
 
+    // `affected` counts the events that would change, by state, and `unaffected` the selected events in other states.
+    // `label` adds the source's name if the configuration has named sources.
     let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
     if let Some(skipped) = plan.unaffected.get("skipped") {
         preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
     }
+    // These MongoDB documents may have been published, but cannot be sent again safely. Their counts are upper bounds,
+    // because they are not narrowed by id, type, aggregate or header.
     for (state, count) in plan.unaffected.iter().filter(|(state, _)| NOT_REPLAYABLE.contains(&state.as_str())) {
         preview += &format!("; excluding up to {} ({state})", events(*count));
     }
@@ -74,6 +79,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
     }
 
+    // Only a replay has notes. They concern the consumers that it reaches.
     for note in service.notes_on(&plan).await {
         console::notice(&note);
     }
@@ -110,6 +116,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         print(&format!("{preview}\n"))?;
     }
 
+    // Finding nothing to change gives exit code 3 (`unwell`), also in a dry run.
     let problem = match total {
         0 if plan.unaffected.is_empty() => "no matching event".into(),
         0 => format!("no matching event; the selection has {} in other states", by_state(&plan.unaffected)),
@@ -130,7 +137,7 @@ pub(super) fn events(count: u64) -> String {
     format!("{count} {}", if count == 1 { "event" } else { "events" })
 }
 
-/// Stays silent for an operation that fits into one batch.
+/// Stays silent below `PIECE` events, the batch size of one transaction, which takes only a fraction of a second.
 fn report_progress(step: &str, count: u64, total: Option<u64>) {
     if count >= PIECE as u64 {
         let total = total.map(|total| format!(" of {total}")).unwrap_or_default();

@@ -67,6 +67,7 @@ pub(super) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
         console::notice(OUT_OF_REACH);
     }
 
+    // Finding nothing is a failure, so that a misspelled aggregate does not pass for an erased one.
     if plan.total() == 0 {
         return Err(Failure::unwell("postbox stores no event of this aggregate")
             .remedy("check the spelling and the case; retention or an earlier erasure may have removed the events"));

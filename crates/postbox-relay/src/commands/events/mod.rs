@@ -115,6 +115,8 @@ Examples:
 }
 
 pub(crate) async fn run(service: Service, command: Command) -> Result<(), Failure> {
+    // `Scoped` adds the option `--source`, and `narrow` limits the service to those sources. Retry, discard and replay share
+    // `change::run`, so the first two pass empty replay options.
     match command {
         Command::List(args) => query::list(&service, &args).await,
         Command::Show(args) => query::show(&service, &args).await,

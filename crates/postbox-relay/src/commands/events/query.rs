@@ -43,6 +43,7 @@ pub(crate) struct LogArgs {
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
     let selection = args.selection.selection(service).await?;
     let Partial { value: events, errors } = service.list(&selection, &args.selection.filter(), args.limit).await?;
+    // If a database has failed, the command still prints the events of the others, and only then returns the error.
     let outcome = report_errors(errors);
 
     // A change log, such as PostgreSQL's WAL, has no table of all events.
@@ -57,6 +58,7 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         return outcome;
     }
     if events.is_empty() {
+        // A failed database may have matching events, so its error replaces the notice.
         outcome?;
         console::notice("no matching event");
         return Ok(());
@@ -66,7 +68,8 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
     }
 
     let rows = events.into_iter().map(|mut event| {
-        take_stack(service, &event.stream, &mut event.error); // `events show` prints it
+        // This cuts a consumer's error down to its first line. `events show` prints the rest, usually a stack trace.
+        take_stack(service, &event.stream, &mut event.error);
         let aggregate = format!("{}/{}", event.aggregate_type, event.aggregate_id);
         let error = event.error.unwrap_or_else(|| "-".into());
         vec![
@@ -94,6 +97,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         return print_json(&detail.to_json());
     }
 
+    // A trace is the event's state in one stream or consumer. Handlers' stack traces are printed after that table.
     let EventDetail { event, mut traces, failures } = detail;
     let stacks = trace::take_stacks(service, &mut traces);
 

@@ -23,6 +23,7 @@ pub(super) fn for_one_consumer(
     let mut selection = request.selection.clone();
 
     let is_replay = request.verb == Verb::Replay && !settings.stream.is_empty();
+    // `--consumer` is an alias of `--stream`, so the name arrives as the selection's stream. It must not remain a filter.
     let target = request.to.clone().or_else(|| selection.stream.take());
     let consumer = match target.filter(|name| is_replay && settings.receive.contains_key(name)) {
         Some(consumer) => consumer,
@@ -47,6 +48,7 @@ pub(super) fn for_one_consumer(
             .remedy("list event ids, or add --type, --aggregate, --since or --until"));
     }
 
+    // The consumer is already declared. `only_ignored` would limit the replay to events that it has ignored for their type.
     Ok(Some(BackfillRequest { consumer, declaration: None, selection, allows_repeats, only_ignored: false }))
 }
 
@@ -68,6 +70,7 @@ pub(super) async fn run(
         warnings.push(plan.lateness(name));
     }
     if request.allows_repeats {
+        // The notes say how far back the inbox has forgotten events. Without `--since`, the replay reaches back to 1970.
         let since = request.selection.since.map_or(0, |since| since.micros(membership.roster.now));
         warnings.extend(service.repeat_notes(name, since, true).await);
     }
@@ -82,6 +85,7 @@ pub(super) async fn run(
     // This also runs without events, so that it resumes the consumer after an interrupted replay.
     if let Some(confirm) = confirm {
         confirm.ask(&format!("{summary}, and is paused meanwhile"))?;
+        // The server may have closed the connection during the prompt.
         membership.reconnect().await?;
 
         changed = Box::pin(membership.backfill(request)).await?.missing.len() as u64;
@@ -89,6 +93,7 @@ pub(super) async fn run(
     }
 
     if is_json {
+        // As in an ordinary replay, `meant` counts the affected events by state, and `others` those left out.
         return print_json(&json!({
             "verb": Verb::Replay.name(),
             "source": membership.database.name,

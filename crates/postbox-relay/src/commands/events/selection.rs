@@ -53,6 +53,7 @@ pub(in crate::commands) fn moment(text: &str) -> Result<Moment, String> {
 }
 
 impl SelectionArgs {
+    /// The conditions on headers and errors. An event must match both these and the selection.
     pub(super) fn filter(&self) -> Filter {
         let mut filter = Filter::default();
         filter.headers = self.headers.clone();
@@ -62,6 +63,7 @@ impl SelectionArgs {
         filter
     }
 
+    /// Needs the service because an id may be the original id of a row in an existing table, which its source translates.
     pub(super) async fn selection(&self, service: &Service) -> Result<Selection, Failure> {
         let mut events = Vec::new();
         for id in &self.events {
@@ -89,6 +91,7 @@ mod tests {
     #[test]
     fn parses_times_and_rates() {
         assert_eq!(moment("2h"), Ok(Moment::Ago(Duration::from_secs(7_200))));
+        // `Moment::At` counts microseconds since the Unix epoch.
         assert_eq!(moment("1970-01-01T00:00:01Z"), Ok(Moment::At(1_000_000)));
         assert_eq!(moment("1970-01-01T01:00:01+01:00"), Ok(Moment::At(1_000_000)));
         assert!(moment("lately").unwrap_err().contains("2h"));

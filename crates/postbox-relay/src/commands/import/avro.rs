@@ -26,6 +26,7 @@ const HARMLESS: [&str; 11] = [
 /// The hint for an unsupported converter that uses a schema registry. `None` if `class` is no such converter.
 pub(super) fn refusal_hint(class: &str) -> Option<&'static str> {
     match class {
+        // Avro values are translated, so this hint is for a converter of keys or headers.
         CONVERTER | "AvroConverter" | "Avro" => Some(
             "postbox encodes only values: it sends keys and headers as text, so an Avro key would move to another partition",
         ),
@@ -39,12 +40,15 @@ pub(super) fn refusal_hint(class: &str) -> Option<&'static str> {
     }
 }
 
+/// Builds the stream's registry table. `owner` says whether the connector or the Connect worker configures the converter.
 pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
     let mut table = Table::new("stream.main.registry");
 
+    // Taking an option removes it, so whatever remains at the end is unknown.
     let mut take = |name: &str| import.take_from(owner, &format!("{PREFIX}{name}"));
     let url = take("schema.registry.url");
     let login = take("basic.auth.user.info").or(take("schema.registry.basic.auth.user.info"));
+    // These two keep only unsupported values, which are refused below.
     let source = take("basic.auth.credentials.source").filter(|source| !["USER_INFO", "URL"].contains(&&**source));
     let strategy = take("value.subject.name.strategy").filter(|strategy| strategy != TOPIC_STRATEGY);
     for name in HARMLESS {
@@ -52,6 +56,7 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
     }
 
     match url {
+        // The converter accepts a list of URLs, but postbox takes one.
         Some(urls) => table.set("url", urls.split(',').next().unwrap_or_default().trim()),
         None => {
             import.problem(format!("`{PREFIX}schema.registry.url` is missing; hint: pass the complete configuration"))
@@ -66,6 +71,7 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
         import.refuse(&format!("{PREFIX}basic.auth.credentials.source"), &source, "import a copy with USER_INFO");
     }
     if let Some(strategy) = strategy {
+        // Confluent's other strategies name the subject after the Avro record.
         import.refuse(&format!("{PREFIX}value.subject.name.strategy"), &strategy, "a string has no record name");
     }
 
@@ -78,6 +84,7 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
     }
 
     table.comment("If a subject TOPIC-value has several versions, name the one that the connector writes today.");
+    // `as_text` encodes the whole payload as one Avro string.
     let entry = toml::toml! { event_type = "*"
         version = 1
         as_text = true
@@ -87,9 +94,11 @@ pub(super) fn translate(import: &mut Import<'_>, owner: Owner) -> Table {
 }
 
 /// Reports a problem unless each record's value is the payload's text. `records` is the translated `[source.wal.debezium]`.
+/// `decodes_messages` says whether the connector also reads events from `pg_logical_emit_message`.
 pub(super) fn require_plain_values(import: &mut Import<'_>, records: &Table, decodes_messages: bool) {
     let options: toml::Table = records.body().parse().unwrap_or_default();
     let mut fields = options.get("additional_fields").and_then(toml::Value::as_array).into_iter().flatten();
+    // A field is `column:placement[:alias]`. With `envelope`, Debezium's outbox router wraps it and the payload in a struct.
     let has_envelope = fields.any(|field| field.as_str().and_then(|field| field.split(':').nth(1)) == Some("envelope"));
 
     let reason = if options.contains_key("expand_json_payload") {

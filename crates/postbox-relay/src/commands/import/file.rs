@@ -21,6 +21,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Options>, String> {
     let options = if is_json(&text) {
         let document: Value =
             serde_json::from_str(&text).map_err(|error| format!("invalid JSON: {error}; {JSON_HINT}"))?;
+        // Strimzi's Kubernetes resources can be written in JSON too.
         if document.get("apiVersion").is_some() {
             return strimzi::resources(&[document]);
         }
@@ -34,6 +35,8 @@ pub(super) fn parse(bytes: &[u8]) -> Result<Vec<Options>, String> {
     if options.is_empty() {
         return Err("the file has no options; hint: pass the configuration of the connector or of the worker".into());
     }
+
+    // Debezium Server has the options of both the connector and the worker in one file.
     if server::is_server(&options) { server::split(&options) } else { Ok(vec![options]) }
 }
 
@@ -44,13 +47,15 @@ fn is_json(text: &str) -> bool {
     first.is_some_and(|line| line.starts_with(['{', '[']))
 }
 
-/// Follows a byte order mark. Without one, JSON and YAML are UTF-8 and properties are ISO 8859-1, as Kafka Connect reads them.
+/// Follows a byte order mark. Without one, JSON and YAML are UTF-8 and properties are ISO 8859-1, as Kafka Connect reads
+/// them.
 fn decode(bytes: &[u8]) -> Result<String, String> {
     let unmarked = postbox_input::text::without_mark(bytes.to_vec()).map_err(|error| error.to_string())?;
     let has_byte_order_mark = unmarked != bytes;
 
     Ok(match std::str::from_utf8(&unmarked) {
         Ok(text) if has_byte_order_mark || is_json(text) || strimzi::is_yaml(text) => text.into(),
+        // In ISO 8859-1, each byte is the character with that number.
         _ => unmarked.into_iter().map(char::from).collect(),
     })
 }
@@ -64,6 +69,7 @@ fn json(document: &Value) -> Result<Options, String> {
         _ => return Err(format!("the file lists {} connectors; {JSON_HINT} for one of them", listed.len())),
     };
 
+    // `GET /connectors/NAME` nests the options under `config`, while `GET /connectors/NAME/config` returns only them.
     let config = connector.get("config").unwrap_or(connector);
     let members = config.as_object().ok_or_else(|| format!("the configuration is not a JSON object; {JSON_HINT}"))?;
     from_json(members).map_err(|problem| format!("{problem}; {JSON_HINT}"))

@@ -1,4 +1,7 @@
-//! Translates the producer's options: the brokers, security, the size limit and compression.
+//! Translates the options of Debezium's Kafka producer: the brokers, security, the size limit and compression.
+//!
+//! The worker here is Kafka Connect's. Taking an option removes it from those still to be translated. `problem` and
+//! `refuse` only collect an error, so the translation continues and can report all errors together.
 
 use super::options::{Import, Owner};
 use super::output::Table;
@@ -14,11 +17,13 @@ const MESSAGE_BYTES_MAX: i64 = 1_000_000_000;
 
 /// Takes a producer option. Returns its full name, and its value with the placeholders unresolved.
 fn take_raw(import: &mut Import<'_>, option: &str) -> Option<(String, String)> {
+    // Both are removed, so that an overridden option is not left over as untranslated.
     let [connector, worker] =
         PRODUCER_PREFIXES.map(|(owner, prefix)| import.options(owner).remove_entry(&format!("{prefix}{option}")));
     connector.or(worker).filter(|(_, value)| !value.is_empty())
 }
 
+/// Like `take_raw`, but resolves placeholders, such as references to environment variables.
 fn take(import: &mut Import<'_>, option: &str) -> Option<(String, String)> {
     take_raw(import, option).map(|(name, value)| {
         let value = import.resolve(&name, &value);
@@ -84,6 +89,7 @@ fn tls(import: &mut Import<'_>, table: &mut Table) {
         table.set("ca_file", file);
     }
     if let Some(file) = pem_file(import, "keystore", table) {
+        // A key store holds both the certificate and its private key.
         table.set("certificate_file", file.as_str());
         table.set("key_file", file);
     }
@@ -112,6 +118,7 @@ fn pem_file(import: &mut Import<'_>, store: &str, table: &mut Table) -> Option<S
 }
 
 fn sasl(import: &mut Import<'_>, table: &mut Table) {
+    // GSSAPI is Kafka's default, so a missing mechanism is refused too.
     let (name, mechanism) =
         take(import, "sasl.mechanism").unwrap_or(("producer.sasl.mechanism".into(), "GSSAPI".into()));
     if !["PLAIN", "SCRAM-SHA-256", "SCRAM-SHA-512"].contains(&mechanism.as_str()) {
@@ -124,6 +131,7 @@ fn sasl(import: &mut Import<'_>, table: &mut Table) {
     // Resolve as little as possible, because the password's placeholder may work only on the worker's machine.
     let user = take_raw(import, "sasl.jaas.config").and_then(|(name, login)| match jaas_user(&login) {
         Some(user) => Some(import.resolve(&name, user)),
+        // The whole login entry may be one placeholder.
         None => jaas_user(&import.resolve(&name, &login)).map(Into::into),
     });
     match user {

@@ -59,11 +59,15 @@ pub(crate) fn debezium(args: &Args, environment: &BTreeMap<String, String>) -> R
 /// Returns the text of postbox.toml, or every problem.
 fn translate(files: Vec<(String, Options)>, environment: &BTreeMap<String, String>) -> Result<String, Vec<String>> {
     let mut import = Import::new(files, environment).map_err(|problem| vec![problem])?;
+    // The options of another database's connector are not worth reporting one by one, so this problem ends the import.
     source::require_postgres(&mut import).map_err(|problem| vec![problem])?;
 
+    // These steps collect their problems in `import`, and `finish` returns them. `records` comes first, because it finds
+    // out whether the connector reads events from `pg_logical_emit_message` (`decodes_messages`).
     let records = records::translate(&mut import);
     let source = source::translate(&mut import, records.decodes_messages);
     let kafka = kafka::translate(&mut import);
+    // `unused` names the leftover options that cannot change a record.
     let unused = remaining::check(&mut import);
 
     let mut tables = vec![source.connection, source.wal, records.table, source.stream, kafka];

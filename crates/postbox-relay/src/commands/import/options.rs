@@ -1,6 +1,8 @@
-//! The options that are still to be translated, and the problems found so far.
+//! The options of a Debezium connector that `postbox import` has yet to translate, and the problems found so far.
 //!
-//! Taking an option removes it, so that no option can be overlooked. Taking also resolves its placeholders.
+//! Taking an option removes it, so that no option can be overlooked. Taking also resolves its placeholders, such as
+//! `${env:NAME}`. After a problem, the import continues with an empty value, so that `finish` can report all problems
+//! at once.
 
 use super::placeholders::Placeholders;
 use serde_json::Value;
@@ -20,6 +22,7 @@ pub(super) type Options = BTreeMap<String, String>;
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Owner {
     Connector,
+    /// The Kafka Connect process that runs the connector. It is unrelated to postbox's workers.
     Worker,
 }
 
@@ -107,6 +110,7 @@ impl<'a> Import<'a> {
 
     /// Replaces each placeholder in the value of the option `name`.
     pub(super) fn resolve(&mut self, name: &str, value: &str) -> String {
+        // In the topic template, `${name}` can be a capture group of a regular expression, which must stay unresolved.
         let has_groups = name.ends_with(".route.topic.replacement");
         Placeholders { environment: self.environment, has_groups }.resolve(value).unwrap_or_else(|problem| {
             self.problem(format!(
@@ -130,7 +134,7 @@ pub(super) fn from_json(members: &serde_json::Map<String, Value>) -> Result<Opti
     members.iter().filter_map(option).collect()
 }
 
-/// Gives options their current names. An option that is set under both keeps its newer value.
+/// Gives options their current names. If an option is set under both names, the value under the current name wins.
 fn rename_old_options(connector: Options) -> Options {
     let current =
         |name: &str| OLD_NAMES.iter().find_map(|(old, new)| Some(format!("{}{new}", name.strip_suffix(old)?)));

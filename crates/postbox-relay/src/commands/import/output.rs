@@ -25,6 +25,7 @@ impl Table {
     }
 
     pub(super) fn comment(&mut self, text: &str) {
+        // Without escaping, a line break in the text would end the comment, and the rest would be read as TOML.
         let _ = writeln!(self.body, "# {}", escape::line(text));
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 pub(super) struct Placeholders<'a> {
     pub(super) environment: &'a BTreeMap<String, String>,
-    /// The value is a topic template, in which `${group}` refers to a regular expression.
+    /// The value is a topic template, in which `${group}` refers to a capture group of a regular expression.
     pub(super) has_groups: bool,
 }
 
@@ -43,10 +43,14 @@ impl Placeholders<'_> {
         let is_shell_syntax = rest.is_empty() || rest.starts_with(":?") || default.is_some();
 
         match (name, rest.strip_prefix(':')) {
+            // These two are Kafka Connect's providers.
             ("env", Some(name)) => self.environment.get(name).cloned().map(Some).ok_or_else(|| unset(name)),
             ("file", Some(argument)) => from_file(argument).map(Some),
+            // A capture group, such as `${routedByValue}`, stays in the template.
             (_, None) if self.has_groups && !is_upper_case(name) => Ok(None),
+            // A shell writes `${NAME}`, `${NAME:-default}` or `${NAME:?error}`.
             _ if is_shell_syntax => self.variable(name, default),
+            // Quarkus writes `${NAME:default}`. A name in lower case would be an unknown provider.
             (_, Some(default)) if is_upper_case(name) => self.variable(name, Some(default)),
             _ => Err("only ${NAME}, ${env:NAME} and ${file:PATH:NAME} are supported".into()),
         }
@@ -69,6 +73,7 @@ fn unset(name: &str) -> String {
 fn from_file(argument: &str) -> Result<String, String> {
     let (path, name) = argument.rsplit_once(':').ok_or("${file:PATH:NAME} lacks the name")?;
     let bytes = std::fs::read(path).map_err(|error| format!("cannot read {path}: {error}"))?;
+    // `parse` returns one set of options for each connector or worker. A plain properties file yields a single set.
     let value = super::file::parse(&bytes).ok().and_then(|mut parts| parts.first_mut()?.remove(name));
     value.ok_or_else(|| format!("{path} has no property {name}"))
 }
@@ -78,7 +83,7 @@ fn leading_name(text: &str) -> &str {
     &text[..end]
 }
 
-/// Distinguishes a variable from a nested Java class, a provider and a numbered group.
+/// Distinguishes a variable from a nested Java class (`Outer$Inner`), a provider (`${vault:x}`) and a numbered group (`$1`).
 fn is_upper_case(name: &str) -> bool {
     name.starts_with(|c: char| c.is_ascii_uppercase()) && !name.contains(|c: char| c.is_ascii_lowercase())
 }

@@ -83,6 +83,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
+        // `\PC` matches printable characters. The separator may end with a backslash that continues the line.
         #[test]
         fn escaped_text_is_read_back(name in "\\PC{1,8}", value in "\\PC{0,8}", separator in " ?[=: ] ?(\\\\\r?\n )?") {
             let escaped = |text: &str| text.encode_utf16().map(|unit| format!("\\u{unit:04x}")).collect::<String>();

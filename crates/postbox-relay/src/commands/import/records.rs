@@ -1,6 +1,9 @@
 //! Translates the options that shape the records: the transforms and the converters.
 //!
 //! The *router* is Debezium's outbox transform, `EventRouter`. A record's *parts* are its key, value and headers.
+//!
+//! `Import::take` removes an option, so that those left at the end are the untranslated ones. `refuse` and `problem` record
+//! an error and continue. `Owner::Worker` stands for the configuration of the Kafka Connect worker.
 
 use super::avro;
 use super::options::{Import, Owner};
@@ -63,16 +66,19 @@ pub(super) fn translate(import: &mut Import<'_>) -> Records {
         } else {
             let hint = "postbox reproduces only EventRouter, optionally after DecodeLogicalDecodingMessageContent";
             import.refuse(&format!("{prefix}type"), &class, hint);
+            // The transform is reported once, and not again for each of its options.
             import.options(Owner::Connector).retain(|name, _| !name.starts_with(&prefix));
         }
     }
 
+    // Before Debezium 2.0, the prefix was called `database.server.name`. Both are taken, so that neither is left over.
     let topic_prefix = import.take("topic.prefix");
     let old_name = import.take("database.server.name");
     table.set_some("topic_prefix", topic_prefix.or(old_name));
 
     match router {
         Some(prefix) if has_all_converters => validate(import, &prefix, &table),
+        // A converter's problem has been reported, and has left the table incomplete.
         Some(_) => {}
         None => import.problem(format!(
             "`transforms` does not include {ROUTER}; hint: postbox replaces outbox connectors, but not general change \
@@ -115,6 +121,7 @@ fn translate_router(import: &mut Import<'_>, prefix: &str, table: &mut Table) {
         }
     }
 
+    // The last two switches set the same key, which TOML allows only once.
     switched_on.dedup();
     for key in switched_on {
         table.set(key, true);
@@ -138,6 +145,7 @@ fn converter(import: &mut Import<'_>, part: &str, table: &mut Table, registry: &
     // Kafka Connect reads a converter's settings only from the configuration that names its class.
     let named = |owner| Some((owner, import.take_from(owner, &option)?));
     let Some((owner, class)) = [Owner::Connector, Owner::Worker].into_iter().find_map(named) else {
+        // Only the header converter has a default in Kafka Connect. It is SimpleHeaderConverter, which needs no key here.
         if part != "header" {
             import.problem(format!(
                 "no file sets `{option}`; hint: also pass the KafkaConnect resource, or the worker's properties \
@@ -151,6 +159,8 @@ fn converter(import: &mut Import<'_>, part: &str, table: &mut Table, registry: &
         return true;
     }
     if part == "value" && is_class(&class, avro::CONVERTER) {
+        // Only Avro values that are a single string are supported. The source produces the text, and the registry
+        // encodes it.
         *registry = Some(avro::translate(import, owner));
         table.set("value_converter", "string");
         return true;
@@ -160,7 +170,7 @@ fn converter(import: &mut Import<'_>, part: &str, table: &mut Table, registry: &
     table.set(&format!("{part}_converter"), name);
 
     let delegate = format!("{option}.delegate.converter.type");
-    // Kafka's own ByteArrayConverter has no delegate.
+    // Debezium's binary converters pass values that are not bytes to a delegate. Kafka's own ByteArrayConverter has none.
     let may_have_delegate = name == "binary" && part != "header" && !class.contains("ByteArray");
     if may_have_delegate && let Some(class) = import.take_from(owner, &delegate) {
         if is_class(&class, avro::CONVERTER) {
@@ -188,6 +198,7 @@ fn converter_name(import: &mut Import<'_>, owner: Owner, option: &str, class: &s
         }
         Some("string")
     } else if is_class(class, "org.apache.kafka.connect.json.JsonConverter") {
+        // JsonConverter includes schemas by default.
         let schemas = import.flag(owner, &format!("{option}.schemas.enable")).unwrap_or(true);
         Some(if schemas { "json_with_schemas" } else { "json" })
     } else if BINARY.iter().any(|binary| is_class(class, binary)) {

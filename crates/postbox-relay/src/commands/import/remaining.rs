@@ -1,4 +1,6 @@
-//! Checks the options that no translation took. An option is harmless only if this module knows it to be.
+//! The last step in importing a Debezium connector. Earlier steps remove the options that they translate, and this one
+//! checks the rest. A connector's option is refused unless it is known to be harmless. An option of the Kafka Connect
+//! worker or of the producer is refused only if it is known to be harmful.
 //!
 //! In the lists below, `*` stands for any text.
 
@@ -53,6 +55,7 @@ const HARMFUL_PRODUCER: &[&str] = &["partitioner.class", "partitioner.ignore.key
 /// Refuses the remaining options that could change records, and returns the names of the others.
 pub(super) fn check(import: &mut Import<'_>) -> Vec<String> {
     let mut unused = Vec::new();
+    // The owner is the connector or the worker. Their producer options start with `producer.override.` and `producer.`.
     for (owner, producer_prefix) in PRODUCER_PREFIXES {
         for (name, value) in std::mem::take(import.options(owner)) {
             let refusal = match name.strip_prefix(producer_prefix) {
@@ -63,7 +66,7 @@ pub(super) fn check(import: &mut Import<'_>) -> Vec<String> {
             };
 
             match refusal {
-                // The value of an unknown option could be a secret.
+                // The message omits the value, which could be a secret.
                 Some(hint) => import.problem(format!("`{name}` is not supported; hint: {hint}")),
                 None if owner == Owner::Worker => unused.push(format!("{name} (worker)")),
                 None => unused.push(name),
@@ -74,6 +77,7 @@ pub(super) fn check(import: &mut Import<'_>) -> Vec<String> {
 }
 
 fn producer_refusal(option: &str, value: &str) -> Option<String> {
+    // `false` is the default of `partitioner.ignore.keys`, with which the key chooses the partition.
     let is_harmful = HARMFUL_PRODUCER.contains(&option) && value != "false";
     is_harmful.then(|| "postbox partitions by the hash of the key, and runs no Java code".into())
 }
@@ -91,7 +95,7 @@ fn connector_refusal(name: &str, value: &str) -> Option<String> {
 
     let hint = match name {
         _ if HARMLESS.iter().any(|pattern| matches(pattern, name)) => return None,
-        // `c` is Debezium's code for an insert.
+        // Outbox events are inserts, whose code in Debezium is `c`. Skipping other operations does not affect them.
         "skipped.operations" if !value.split(',').any(|operation| operation.trim() == "c") => return None,
         _ if matches("transforms.*.predicate", name) => {
             "postbox routes every row of the outbox; if the predicate selects them all, import a copy without it"

@@ -1,4 +1,4 @@
-//! Turns the properties of Debezium Server into the options that a connector and its worker would have.
+//! Turns the properties of Debezium Server into the options that a connector and its Kafka Connect worker would have.
 
 use super::options::Options;
 
@@ -30,6 +30,7 @@ pub(super) fn split(properties: &Options) -> Result<Vec<Options>, String> {
 
         let is_transform = name.starts_with("debezium.transforms") || name.starts_with("debezium.predicates");
         let (options, name) = match name.strip_prefix(SOURCE) {
+            // The server lists offset storage under its source. In Kafka Connect, those options belong to the worker.
             Some(option) if !option.starts_with("offset.") => (&mut connector, option),
             // The server leaves the time of a record to the producer.
             _ if is_transform && !name.ends_with(".table.field.event.timestamp") => {
@@ -46,7 +47,8 @@ pub(super) fn split(properties: &Options) -> Result<Vec<Options>, String> {
     Ok(vec![connector, worker])
 }
 
-/// A setting for one part overrides the same setting for all parts.
+/// Translates `debezium.format.*` into the converter of a record's key, value or headers. A setting for one such part
+/// overrides the same setting for all parts.
 fn add_converter(properties: &Options, part: &str, connector: &mut Options) {
     let format = properties.get(&format!("{FORMAT}{part}")).map_or("json".into(), |format| format.to_lowercase());
     let class = match &*format {

@@ -1,4 +1,7 @@
-//! Translates the connector's database, slot, publication, table and snapshot options.
+//! Translates a Debezium connector's database, slot, publication, table and snapshot options.
+//!
+//! `take` and `require` remove an option from the `Import`, so that leftovers can be reported. `refuse` and `problem` record
+//! an error and continue, so that the user sees all errors at once. The defaults in this file are Debezium's.
 
 use super::options::{Import, Owner};
 use super::output::Table;
@@ -29,6 +32,7 @@ pub(super) fn require_postgres(import: &mut Import<'_>) -> Result<(), String> {
     Err(format!("`connector.class` = {class:?} is not supported; hint: {hint}"))
 }
 
+/// `decodes_messages` says that the connector reads events from `pg_logical_emit_message`. It then needs no outbox table.
 pub(super) fn translate(import: &mut Import<'_>, decodes_messages: bool) -> Source {
     Source { connection: connection(import), wal: wal(import, decodes_messages), stream: stream(import) }
 }
@@ -37,6 +41,7 @@ fn connection(import: &mut Import<'_>) -> Table {
     let mut table = Table::new("source");
     let [host, user, database] =
         ["database.hostname", "database.user", "database.dbname"].map(|option| import.require(option));
+    // A URL needs brackets around an IPv6 address.
     let host = if host.contains(':') && !host.starts_with('[') { format!("[{host}]") } else { host };
     let port = import.take("database.port").unwrap_or("5432".into());
     if port.parse::<u16>().is_err() {
@@ -60,6 +65,7 @@ fn connection(import: &mut Import<'_>) -> Table {
 
     let query = if parameters.is_empty() { String::new() } else { format!("?{}", parameters.join("&")) };
     table.set("url", format!("postgres://{}@{host}:{port}/{}{query}", encode(&user), encode(&database)));
+    // Unlike `take`, this does not resolve a placeholder such as `${env:NAME}`, so the secret is never read.
     if import.options(Owner::Connector).remove("database.password").is_some() {
         table
             .comment("`database.password` was not copied. Set POSTBOX__SOURCE__PASSWORD, or add `password_file` here.");
@@ -132,6 +138,7 @@ fn outbox_tables(import: &mut Import<'_>, patterns: &str, table: &mut Table) {
     let is_heartbeat_table = |name: &str| name.to_lowercase().contains("heartbeat") && writes_to(&query, name);
     let is_internal = |name: &String| Some(name) == signals.as_ref() || is_heartbeat_table(name);
 
+    // If every table looks internal, all are kept, because one of them must be the outbox.
     if !names.iter().all(is_internal) {
         for name in names.extract_if(.., |name| is_internal(name)) {
             table.comment(&format!("{name} is not read, because postbox needs no table for signals or heartbeats."));
@@ -165,6 +172,7 @@ fn stream(import: &mut Import<'_>) -> Table {
     table.set("sink", "kafka");
 
     table.comment("Applies only if the slot does not exist. An existing slot continues where Debezium stopped.");
+    // A mode that takes a snapshot sends the rows that are already in the table, as "oldest" does.
     match import.take("snapshot.mode").unwrap_or("initial".into()).to_ascii_lowercase().as_str() {
         "initial" | "when_needed" | "exported" => table.set("begin", "oldest"),
         "no_data" | "never" => table.set("begin", "now"),

@@ -1,4 +1,6 @@
 //! Reads Strimzi's Kubernetes resources: a `KafkaConnector` is a connector, and a `KafkaConnect` its worker.
+//!
+//! The worker is the Kafka Connect process. Both resources become the Java properties that the rest of the import reads.
 
 use super::options::{Options, from_json};
 use serde_json::Value;
@@ -6,6 +8,7 @@ use yaml_rust2::{Yaml, YamlLoader};
 
 const JSON_CONVERTER: &str = "org.apache.kafka.connect.json.JsonConverter";
 
+/// Looks for the key that every Kubernetes resource has. In JSON it is quoted, so it does not match.
 pub(super) fn is_yaml(text: &str) -> bool {
     text.lines().any(|line| line.trim_start_matches([' ', '-']).starts_with("apiVersion:"))
 }
@@ -70,6 +73,7 @@ fn connector(spec: &Value) -> Result<Options, String> {
     Ok(options)
 }
 
+/// Adds the properties that Strimzi supplies itself or derives from other fields. A value in `spec.config` takes precedence.
 fn worker(spec: &Value) -> Result<Options, String> {
     let mut options = config(spec)?;
     let mut set_default = |name: &str, value: &str| {
@@ -98,6 +102,7 @@ fn worker(spec: &Value) -> Result<Options, String> {
         }
         Some(mechanism) => {
             set_default("producer.sasl.mechanism", &mechanism.to_uppercase());
+            // The import reads only the user name from this property, so it need not be a complete JAAS entry.
             set_default(
                 "producer.sasl.jaas.config",
                 &format!("username={}", login["username"].as_str().unwrap_or_default()),

@@ -1,4 +1,6 @@
-//! Imports configurations in the forms that people have, and checks the result and the refusals.
+//! Imports the configurations of a Debezium connector and its Kafka Connect worker, in the forms that people have, and
+//! checks the resulting TOML and the refusals. The result lists unused options in comments, such as `#   group.id
+//! (worker)`.
 
 use super::{file, translate};
 use std::collections::BTreeMap;
@@ -59,6 +61,7 @@ fn assert_loads(text: &str, variables: &[(&str, &str)]) {
 fn translates_a_connector_and_its_worker() {
     let text = import("", "").unwrap();
 
+    // The port, the slot and the publication are Debezium's defaults. Its default snapshot sends the existing rows.
     let lines = [
         r#"url = "postgres://app%40shop@db.example.org:5432/shop""#,
         r#"table = "public.outbox""#,
@@ -81,6 +84,7 @@ fn translates_a_connector_and_its_worker() {
 
 #[test]
 fn converter_settings_come_from_the_file_that_names_the_class() {
+    // As in Kafka Connect, the other file's setting is unused. JsonConverter includes schemas by default.
     let text = import("value.converter=JsonConverter", "").unwrap();
     assert_lines(&text, &[r#"value_converter = "json_with_schemas""#, "#   value.converter.schemas.enable (worker)"]);
 
@@ -91,6 +95,7 @@ fn converter_settings_come_from_the_file_that_names_the_class() {
 #[test]
 fn every_file_format_gives_the_same_result() {
     let expected = import("", "").unwrap();
+    // The three JSON forms come from Kafka Connect's REST API. `edited` uses the rarer syntax of Java's properties files.
     let config = serde_json::to_string_pretty(&file::parse(CONNECTOR.as_bytes()).unwrap()[0]).unwrap();
     let created = format!(r#"{{"name": "outbox", "config": {config}, "tasks": [], "type": "source"}}"#);
     let listed = format!(r#"{{"outbox": {{"info": {created}, "status": {{}}}}}}"#);
@@ -115,6 +120,7 @@ fn placeholders_are_resolved_except_in_passwords() {
     let secrets = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&secrets, "user=from-file\npassword=hunter2").unwrap();
     let path = secrets.path().display();
+    // The import cannot resolve a `vault` placeholder. It succeeds because it never copies the password.
     let lines = format!(
         "database.hostname=${{env:DB_HOST}}\ndatabase.user=${{file:{path}:user}}\ndatabase.password=${{vault:db:password}}"
     );
@@ -127,6 +133,7 @@ fn placeholders_are_resolved_except_in_passwords() {
 
 #[test]
 fn placeholders_of_a_shell_are_resolved() {
+    // Only `DB_HOST` is set. `${routedByValue}` and `$1` refer to groups of the router's regular expression, and must stay.
     let lines = "database.hostname=$DB_HOST\ndatabase.port=${DB_PORT:-6432}\ndatabase.dbname=${DB_NAME:shop}_${DB_HOST}\n\
                  transforms.outbox.route.topic.replacement=${DB_HOST}.${routedByValue}.$1";
     let expected = [
@@ -139,6 +146,8 @@ fn placeholders_of_a_shell_are_resolved() {
 
 #[test]
 fn an_old_connector_gets_a_new_slot_for_all_of_its_tables() {
+    // Without `plugin.name`, Debezium uses decoderbufs, whose slot postbox cannot read. `whitelist` and `payload.id` are the
+    // old names of `include.list` and `key`.
     let old = CONNECTOR.replace("plugin.name=pgoutput\n", "").replace("table.include.list=public.outbox", "")
         + "table.whitelist=public.outbox, billing.outbox,public.debezium_heartbeat\nschema.whitelist=public,billing\n\
            heartbeat.action.query=UPDATE debezium_heartbeat SET at = now()\n\
@@ -164,6 +173,7 @@ fn a_table_is_not_left_out_for_its_name_alone() {
         + "table.include.list=public.outbox,public.device_heartbeat_outbox,public.heartbeat\n";
     let all = r#"other_tables = ["public.device_heartbeat_outbox", "public.heartbeat"]"#;
 
+    // A table is left out only if its name contains "heartbeat" and the heartbeat query writes to it.
     for (query, expected) in [
         ("", all),
         ("heartbeat.action.query=INSERT INTO outbox (type) VALUES ('heartbeat')", all),
@@ -180,6 +190,7 @@ fn a_table_is_not_left_out_for_its_name_alone() {
 
 #[test]
 fn strimzi_resources_are_read() {
+    // Strimzi has the connector's name and class outside `config`. Its converters default to JsonConverter.
     let config =
         CONNECTOR.lines().skip(2).map(|line| format!("    {}\n", line.replacen('=', ": ", 1))).collect::<String>();
     let yaml = format!(
@@ -209,6 +220,7 @@ fn strimzi_resources_are_read() {
 fn debezium_server_is_read_if_it_writes_to_kafka() {
     let prefixed =
         |line: &str| format!("debezium.{}{line}\n", if line.starts_with("transforms") { "" } else { "source." });
+    // Debezium Server would expand `${` itself, so its files escape that as `$${`. Its formats default to JSON.
     let server = CONNECTOR.replace("${", "$${").lines().map(prefixed).collect::<String>()
         + "debezium.source.offset.storage.file.filename=offsets\nquarkus.log.level=INFO\ndebezium.sink.type=kafka\n\
            debezium.sink.kafka.producer.bootstrap.servers=a:9092\ndebezium.format.schemas.enable=false\n\
@@ -236,6 +248,7 @@ fn a_mysql_connector_gets_a_hint_about_the_table_source() {
 
 #[test]
 fn translates_the_security_of_the_producer() {
+    // The JAAS password contains `username=`, which must not be taken for the user.
     let worker = "producer.security.protocol=SASL_SSL\nproducer.sasl.mechanism=PLAIN\n\
                   producer.ssl.truststore.location=/etc/trust.jks\nproducer.ssl.truststore.password=hunter2\n\
                   producer.sasl.jaas.config=PlainLoginModule required \\\n password=\" username=hunter2 \" username='relay';";
@@ -256,18 +269,23 @@ fn translates_the_security_of_the_producer() {
 #[test]
 fn unsupported_options_are_refused_by_name() {
     let connector_lines = [
+        // The WAL source needs PostgreSQL, and a plugin that the import knows.
         "connector.class=io.debezium.connector.mysql.MySqlConnector",
         "plugin.name=other",
+        // These placeholders cannot be resolved.
         "database.dbname=${DB_NAME}",
         "database.port=$DB_PORT",
         "database.user={{ .Values.user }}",
         "database.user=${secrets:shop/db:user}",
         "transforms.outbox.route.topic.replacement=${TOPIC}",
+        // postbox needs exact table names, and keeps its slot and its position across restarts.
         "table.include.list=public.outbox_.*",
         "snapshot.mode=always",
         "slot.drop.on.stop=true",
+        // The port is not a number, and the password of a client key has no translation.
         "database.port=many",
         "database.sslpassword=hunter2",
+        // These change which records are sent, or their bytes, headers or partitions.
         "binary.handling.mode=hex",
         "time.precision.mode=connect",
         "skipped.operations=u,c",
@@ -276,12 +294,15 @@ fn unsupported_options_are_refused_by_name() {
         "producer.override.partitioner.class=Custom",
         "transforms.outbox.predicate=isOutbox",
         "transforms.outbox.tracing.span.context.field=span",
+        // These are invalid: `yes` is no boolean, lookahead is unsupported, and the group and the placement do not exist.
         "transforms.outbox.table.expand.json.payload=yes",
         "transforms.outbox.route.topic.regex=(?!audit)(?<routedByValue>.*)",
         "transforms.outbox.route.topic.replacement=${missing}",
         "transforms.outbox.table.fields.additional.placement=type:footer",
+        // postbox reproduces only the outbox router.
         "transforms.mask.type=org.apache.kafka.connect.transforms.MaskField$Value\ntransforms=outbox,mask",
     ];
+    // postbox delivers at least once, and writes only UTF-8.
     let worker_lines = ["exactly.once.source.support=enabled", "key.converter.converter.encoding=UTF-16"];
 
     let cases = connector_lines.map(|line| (line, import(line, "")));
@@ -301,6 +322,7 @@ value.converter.basic.auth.credentials.source=USER_INFO
 value.converter.basic.auth.user.info=relay:hunter2
 ";
 
+    // Unless the router expands it, the payload is one Avro string, which `as_text` reproduces.
     let text = import(avro, "").unwrap();
     assert_lines(&text, &[r#"value_converter = "string""#, r#"url = "https://a:8081""#, r#"username = "relay""#]);
     assert!(text.contains("as_text = true"), "{text}");
@@ -316,6 +338,7 @@ value.converter.basic.auth.user.info=relay:hunter2
         assert!(import(&format!("{avro}{line}"), "").unwrap_err().contains(reason), "{line}");
     }
 
+    // Bytes pass the binary converter without reaching its Avro delegate, so they need no registry.
     let delegated = "value.converter=io.debezium.converters.BinaryDataConverter
 value.converter.delegate.converter.type=io.confluent.connect.avro.AvroConverter";
     assert!(!import(delegated, "").unwrap().contains("registry"));

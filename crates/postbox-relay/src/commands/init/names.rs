@@ -25,7 +25,7 @@ pub(super) struct EventType {
     constant: String,
     /// A unique identifier such as `OrderPlacedEvent`. The suffix keeps it apart from `None`, `String` and the like.
     type_name: String,
-    /// A worker with a handler for such a type must declare all types.
+    /// Whether the name has a broker's wildcard. A worker that handles such a type must declare all types.
     looks_like_pattern: bool,
 }
 
@@ -34,7 +34,9 @@ pub(super) struct Aggregate<'a> {
     pub(super) name: &'a str,
     /// A destination name that every sink accepts: the name itself if possible.
     topic: String,
+    /// Whether `topic` differs from the name. The generated configuration then needs a route for each aggregate.
     is_renamed: bool,
+    /// `*` is a wildcard in routes, so the route for such a name must come after those for exact names.
     has_wildcard: bool,
 }
 
@@ -117,6 +119,7 @@ fn split_last_word(text: &str) -> Option<(&str, &str)> {
     let is_letter = |c: char| c.is_alphanumeric() || is_combining_mark(c);
     let starts_word = |&(at, c): &(usize, char)| {
         let Some(before) = text[..at].chars().next_back() else { return false };
+        // In a run of capitals, the one before a lowercase letter starts a word, as in `SMSSent`.
         let is_camel_case_boundary =
             c.is_uppercase() && (!before.is_uppercase() || text[at + c.len_utf8()..].starts_with(char::is_lowercase));
         is_letter(c) && (!is_letter(before) || is_camel_case_boundary)
@@ -136,6 +139,7 @@ pub(super) fn aggregates(events: &[EventType]) -> Vec<Aggregate<'_>> {
     };
 
     let names = events.iter().map(|event| event.aggregate.as_str());
+    // The original names are reserved first, so that `café` cannot take the topic of a later `cafe`.
     let mut taken: HashSet<String> = names.clone().map(Into::into).collect();
     let describe = |name| {
         let is_renamed = !is_portable(name);
@@ -231,6 +235,7 @@ mod tests {
 
     #[test]
     fn colliding_names_stay_distinct() {
+        // The empty item and the second `e.a` are dropped, which leaves six names.
         let events = parse_events("é.a e.a,, e.a, EA, è.a_2, ee.1_2, ee.12").unwrap();
         let types: HashSet<&str> = events.iter().map(|event| &*event.type_name).collect();
         let constants: HashSet<&str> = events.iter().map(|event| &*event.constant).collect();

@@ -26,11 +26,12 @@ pub(super) struct File {
     pub(super) is_secret: bool,
 }
 
-/// The libraries' middleware, audit trail and test helpers need PostgreSQL.
+/// Whether the project includes application code. The libraries' middleware, audit trail and test helpers need PostgreSQL.
 pub(super) fn has_service(answers: &Answers) -> bool {
     answers.database == Database::Postgres
 }
 
+/// Whether that code includes a handler for the events: a worker, or an endpoint for the webhook sink.
 pub(super) fn has_consumer(answers: &Answers) -> bool {
     has_service(answers) && (is_receivable(answers) || answers.sink.name() == "webhook")
 }
@@ -40,7 +41,7 @@ fn is_receivable(answers: &Answers) -> bool {
     answers.sink.has_receiver() || ["eventbridge", "queue", "sns"].contains(&answers.sink.name())
 }
 
-/// Whether the configuration has a consumer. The queue sink always needs one.
+/// Whether `postbox.toml` has a `[receive.NAME]` table. The queue sink needs one even in a project without code.
 fn has_receiver(answers: &Answers) -> bool {
     (has_service(answers) && is_receivable(answers)) || answers.sink.name() == "queue"
 }
@@ -149,6 +150,7 @@ fn source_files(language: Language) -> SourceFiles {
 /// `domain` and the names in `events` and `aggregates` are arbitrary text, which templates must quote with a filter.
 fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
     let (source, reason) = recommend(answers.database, answers.existing);
+    // The second argument is the fallback for a name that yields no valid identifier.
     let project = names::identifier(&answers.domain, "app");
     let entity = names::identifier(&answers.events[0].aggregate, "item");
 
@@ -178,6 +180,7 @@ fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
         "order": answers.order,
         "volume": answers.volume,
         "retention": show_duration(answers.retention),
+        // `volume` is in events per second, so this is the outbox's size after one retention period.
         "gigabytes": u64::from(answers.volume) * answers.retention.as_secs() * EVENT_BYTES / 1_000_000_000,
         "inbox_days": inbox_days(answers.retention),
         "migrations": migrations(source, answers.retention, has_receiver(answers))?,
@@ -186,8 +189,8 @@ fn variables(answers: &Answers) -> Result<serde_json::Value, Failure> {
 
 /// The inbox retention that the project needs, or `None` if the default is enough.
 ///
-/// An event can stay in the outbox a quarter longer than the retention period. If it is replayed at the last moment, a
-/// broker can keep it for another week.
+/// An event can stay in the outbox a quarter longer than the retention period, because each partition covers a quarter and
+/// expires as a whole. If the event is replayed at the last moment, a broker can keep it for another week.
 fn inbox_days(retention: Duration) -> Option<u64> {
     let days = (retention.as_secs() * 5 / 4).div_ceil(86_400) + 7;
     (days > INBOX_DAYS).then_some(days)
@@ -195,6 +198,7 @@ fn inbox_days(retention: Duration) -> Option<u64> {
 
 /// The script of `postbox migrate --print` for the schema parts that the service uses.
 fn migrations(source: SourceType, retention: Duration, has_queue: bool) -> Result<String, Failure> {
+    // Nothing connects to this URL. It only selects the SQL dialect.
     let location =
         Location { url: "postgres://localhost/".into(), listen_url: None, password: None, schema: "postbox".into() };
     let admin = postbox_sources::open_admin(&location, retention)?;
@@ -205,7 +209,7 @@ fn migrations(source: SourceType, retention: Duration, has_queue: bool) -> Resul
     for part in parts.chain(has_queue.then_some("queue")) {
         script += &admin.migrate_script(part)?;
         if part == "outbox" {
-            // This turns the setting `commit_order` on.
+            // The generated configuration sets `commit_order = true`, so the script turns it on in the database too.
             script += &postbox_sources::internal::commit_order::script(&location.schema, true);
         }
     }
@@ -225,6 +229,7 @@ mod tests {
 
     #[test]
     fn the_inbox_outlasts_every_replay() {
+        // A retention of 18 days needs 23 + 7 days, which is exactly the default.
         let days = [7, 18, 19, 60].map(|days| inbox_days(Duration::from_secs(days * 86_400)));
         assert_eq!(days, [None, None, Some(31), Some(82)]);
     }

@@ -5,6 +5,7 @@ use std::fmt::Write;
 
 /// A string literal in source code.
 pub(super) fn literal(text: &str, language: Language) -> String {
+    // Go and Python share TOML's `\U` escape of a whole code point. Java and TypeScript escape UTF-16 units, like JSON.
     match language {
         Language::Go | Language::Python => toml(text),
         Language::Java | Language::Typescript => json(text),
@@ -36,6 +37,7 @@ fn double_quoted(text: &str, escape: impl Fn(char) -> String) -> String {
 }
 
 pub(super) fn sql(text: &str, database: Database) -> String {
+    // By default, MySQL treats a backslash in a string as an escape.
     let text = if database == Database::Mysql { text.replace('\\', "\\\\") } else { text.to_owned() };
     format!("'{}'", text.replace('\'', "''"))
 }
@@ -48,6 +50,7 @@ pub(super) fn shell(text: &str) -> String {
 pub(super) fn code(text: &str) -> String {
     let longest_run = text.split(|c| c != '`').map(str::len).max().unwrap_or(0);
     let fence = "`".repeat(longest_run + 1);
+    // The spaces keep a backtick at either end of the text from joining the fence. Markdown removes them.
     let padding = if longest_run > 0 { " " } else { "" };
     format!("{fence}{padding}{text}{padding}{fence}")
 }

@@ -1,4 +1,4 @@
-//! The templates that are compiled into the binary, and the engine that renders them.
+//! The templates from which `postbox init` generates a project, and their renderer. They are compiled into the binary.
 
 use super::choices::{Database, Language};
 use super::quote;
@@ -42,12 +42,15 @@ impl Renderer {
         database: Database,
     ) -> Result<Renderer, Error> {
         let mut environment = Environment::new();
+        // A line with only a block tag, such as `{% if %}`, leaves nothing in the output.
         let syntax =
             SyntaxConfig::builder().trim_blocks(true).lstrip_blocks(true).keep_trailing_newline(true).build()?;
         environment.set_syntax(syntax);
         environment.set_undefined_behavior(UndefinedBehavior::Strict);
         environment.set_auto_escape_callback(|_| AutoEscape::None); // one file can mix languages, so filters quote
 
+        // Each filter quotes a value for one syntax. `literal` makes a string in the project's language, `code` a Markdown
+        // code span, and `prose` Markdown text.
         environment.add_filter("literal", move |text: &str| quote::literal(text, language));
         environment.add_filter("sql", move |text: &str| quote::sql(text, database));
         environment.add_filter("code", quote::code);
@@ -68,7 +71,8 @@ impl Renderer {
     pub(super) fn render(&self, name: &str) -> Result<String, Error> {
         let mut text = self.0.get_template(name)?.render(())?;
 
-        // Omitted sections leave blank lines behind, which only source code may repeat.
+        // Omitted sections leave runs of blank lines behind. Source code keeps its runs, because Python separates
+        // definitions by two blank lines.
         let is_document = name.ends_with(".md.j2") || name.ends_with(".toml.j2");
         while is_document && text.contains("\n\n\n") {
             text = text.replace("\n\n\n", "\n\n");

@@ -28,6 +28,7 @@ impl From<DialectArg> for Dialect {
 }
 
 pub(super) fn run(service: &Service, args: &Args) -> Result<(), Failure> {
+    // The script is for one source. Its name is `None` for `[source]`.
     let name = Settings::select(args.targets(&service.settings), args.source.as_deref())?.name;
     let chosen = args.dialect.map(|dialect| Service::new(&with_dialect(&service.settings, name, dialect.into())));
     let service = chosen.as_ref().unwrap_or(service);
@@ -50,7 +51,8 @@ fn script(service: &Service, database: Database<'_>, args: &Args) -> Result<Stri
 
     let mut script = String::new();
     for part in &request.parts {
-        // MySQL's parts other than the outbox are printed without an `Admin`, which needs a build with the driver.
+        // MySQL's parts other than the outbox are printed without an `Admin`, which needs a build with the driver. The rest
+        // come from the `Admin`: the steps after version `--from`, or else the whole part or, with `--roles`, its grants.
         script += &match (dialect.script_without_admin(part, &request), args.from) {
             (Some(script), _) => script,
             (None, Some(installed)) => service.installer(database)?.upgrade_script(part, installed)?,
@@ -66,10 +68,12 @@ fn with_dialect(settings: &Settings, name: Option<&str>, dialect: Dialect) -> Se
     let mut settings = settings.clone();
     let source = name.and_then(|name| settings.sources.get_mut(name)).unwrap_or(&mut settings.source);
 
+    // Nothing connects to this URL, which only selects the dialect. The real database's login does not apply to it.
     source.url = Some(dialect.example_url().into());
     source.listen_url = None;
     source.password = None;
     source.password_file = None;
+    // An empty list means no command. Unlike `None`, it keeps dependent keys such as `password_lifetime` valid.
     source.password_command = Some(Vec::new());
     source.iam = None;
     source.iam_region = None;

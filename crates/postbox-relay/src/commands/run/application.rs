@@ -1,4 +1,6 @@
 //! The application's processes, as the supervisor and the relay signal them.
+//!
+//! The supervisor is the process of `postbox run`, which starts both the relay and the user's command.
 
 use super::signals::STOPPING;
 use crate::console;
@@ -23,7 +25,7 @@ impl Application {
     /// Forwards a signal that the supervisor has received. It is not an error if the process has already exited.
     pub(super) fn forward(self, signal: Signal) {
         if signal != Signal::INT {
-            // Servers stop their own workers in order.
+            // Only the main process gets the signal, so that a server can stop its own workers in order.
             let _ = process::kill_process(self.pid, signal);
         } else if self.has_own_group || !is_in_foreground() {
             // Like Ctrl-C, it goes to all processes. In the foreground, the terminal has delivered it already, and many

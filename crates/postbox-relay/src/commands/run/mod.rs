@@ -3,7 +3,7 @@
 //! The process that the user starts is only a `supervisor`. It starts this binary twice more: as the `relay`, and as a
 //! `launcher` that becomes the application. As PID 1, the supervisor must reap every child that exits, which would take
 //! the exit statuses of a relay's own children, such as a password command. And a relay in a process of its own can still
-//! stop the `application` after the supervisor was killed. A `link` connects the two.
+//! stop the `application` after the supervisor was killed. A `link` connects the supervisor and the relay.
 
 mod application;
 pub(crate) mod launcher;

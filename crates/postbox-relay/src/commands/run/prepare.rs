@@ -17,8 +17,10 @@ use postbox_sources::internal::queue::Roster;
 
 /// The settings that the options ask for. Does not connect.
 pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Failure> {
+    // `queue_beside` is `None` if the stream's database cannot hold a queue. Tenants have databases of their own.
     let can_have_queue = settings.tenants.is_some() || settings.queue_beside(MAIN_STREAM).is_some();
-    // The relay delivers directly into queues, so each `--consumer` becomes a subscriber.
+    // With `sink = "queue"` or without a sink, the relay can fill the queues itself, so each `--consumer` becomes a
+    // subscriber.
     if settings.fills_queues(MAIN_STREAM) && can_have_queue {
         let subscriber = ReceiveSettings::subscriber(settings.stream[MAIN_STREAM].source.clone());
         let requested = settings.with_consumers(args.consumers.iter().map(|name| (name.clone(), subscriber.clone())));
@@ -26,7 +28,8 @@ pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Fa
         return Ok(requested);
     }
 
-    // The relay would print these events among the application's output, and record them as published.
+    // Any other stream without a sink would print its events among the application's output, and record them as published.
+    // It is always refused, and the checks below only choose the most helpful error.
     if let Some((name, stream)) = settings.stream.iter().find(|(_, stream)| stream.sink_is_implicit) {
         if let Some(unused) = stream.unused_sink_table(name) {
             return Err(unused.into());
@@ -80,6 +83,8 @@ async fn attempt(settings: &Settings, args: &Args) -> Result<(), Error> {
         service.require_stream_without_sink().await?;
     }
 
+    // Read the roster before declaring, to tell which consumers are new. It only serves the notes below, so an error is
+    // ignored.
     let earlier = service.roster().await.unwrap_or_default();
     if args.migrate {
         // A tenant that cannot be migrated must not keep the application from serving the others.
@@ -120,6 +125,7 @@ fn note_late_consumers(settings: &Settings, earlier: &Roster) {
     for (name, consumer) in settings.consumers_fed_by(MAIN_STREAM) {
         // A consumer that was removed counts as new, but the old name of a renamed one does not.
         let is_new = earlier.get(name).is_none_or(|stored| stored.is_retired() && stored.renamed_to.is_none());
+        // `earlier` is the roster of the stream's own database, so a consumer in another database would always look new.
         if is_new && consumer.source == settings.stream[MAIN_STREAM].source {
             let quoted = shell_quote(name);
             console::warning(&format!(

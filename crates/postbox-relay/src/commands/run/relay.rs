@@ -1,5 +1,7 @@
 //! The relay of `postbox run`. It lives as long as the application: it stops when the supervisor says so or dies, and
 //! not at a signal or a refusal from the database.
+//!
+//! The supervisor is the process that starts this relay and the application. `Link` is the connection to it.
 
 use super::link::{Link, Message};
 use super::signals::handle_signals;
@@ -24,6 +26,7 @@ async fn relay(settings: &Settings, args: &Args) -> Result<(), Failure> {
     // systemd and `pkill postbox` signal every process, but the relay must outlast the application.
     let _ignored = handle_signals()?;
     let mut link = Link::from_stdin().map_err(|error| system_failure("reach the supervisor", error))?;
+    // This installs the global logger, which outlives the returned value.
     Console::new(settings)?;
 
     // An invalid configuration must fail before the database is changed.
@@ -62,6 +65,7 @@ async fn wait_for_application(link: &mut Link) -> bool {
     link.send(Message::Ready).await;
     let Some(Message::Started(application)) = link.receive().await else { return false };
 
+    // Any further message means stop. If the link closes instead, no supervisor is left to stop the application.
     if link.receive().await.is_none() {
         console::warning("postbox was killed, so the application and the relay stop");
         application.stop().await;
@@ -77,6 +81,7 @@ async fn drain(service: &Service, counters: &once::Counters) {
         return;
     }
 
+    // The result says whether everything was delivered, or is `None` if a query failed.
     let delivered = async {
         // Without a configured sink, events go only to the consumers that have subscribed in the database.
         if settings.feeds_subscribers() {
@@ -86,6 +91,8 @@ async fn drain(service: &Service, counters: &once::Counters) {
             }
         }
 
+        // This is the wait of `postbox relay --once`, with no minimum duration. It also ends if the streams make no
+        // progress, so what is left must be checked afterwards.
         let run = service.begin_run().await.ok()?;
         once::finished(service, &run, counters, Duration::ZERO).await;
 

@@ -5,6 +5,7 @@ use crate::failure::Failure;
 use rustix::process::Signal;
 use tokio::signal::unix::{self, SignalKind};
 
+/// `postbox run` supervises the user's application, and passes these signals on to it.
 const FORWARDED: [Signal; 7] =
     [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2, Signal::WINCH];
 /// A terminal suspends and resumes a job with these. Without one, they are meant for the application: Sidekiq stops
@@ -13,7 +14,7 @@ const JOB_CONTROL: [Signal; 4] = [Signal::TSTP, Signal::TTIN, Signal::TTOU, Sign
 /// The signals that usually ask a process to stop. They end the supervisor if the application has not started yet.
 pub(super) const STOPPING: [Signal; 4] = [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT];
 
-/// Installs handlers for the forwarded signals, and for SIGCHLD.
+/// Installs handlers for the forwarded signals, and for SIGCHLD, at which the supervisor reaps its children.
 pub(super) fn handle_signals() -> Result<Vec<(Signal, unix::Signal)>, Failure> {
     let has_terminal = std::fs::File::open("/dev/tty").is_ok();
     let job_control = JOB_CONTROL.into_iter().filter(|_| !has_terminal);

@@ -1,5 +1,8 @@
 //! The process that the user has started. It starts the relay and then the application, forwards signals, reaps exited
 //! children, and stops the two in the opposite order. It reads no configuration, and connects to nothing.
+//!
+//! Both children start as this binary, in a `Role`. The launcher asks Linux to stop it if the supervisor dies, and then
+//! replaces itself with the application. The `Link` is a socket to the relay.
 
 use super::application::{Application, is_in_foreground, orphans};
 use super::link::{Link, Message};
@@ -35,6 +38,7 @@ pub(crate) async fn run() -> Result<ExitCode, Failure> {
         Startup::Failed => None,
     };
 
+    // Closing the link stops the relay, even if the application never started. The relay does not stop at a signal.
     drop(link);
     let relay_code = supervisor.wait_for_relay().await;
     Ok(ExitCode::from(code.unwrap_or(relay_code)))
@@ -103,6 +107,7 @@ impl Supervisor {
 
     /// Runs the application until it or the relay exits, and stops what is left of it. Returns the exit code for the user.
     async fn run_application(&mut self, link: &mut Link) -> Result<u8, Failure> {
+        // In a terminal's foreground, the application stays in this process group, so that its input and Ctrl-C work.
         let has_own_group = !is_in_foreground();
         let mut command = Role::Launcher.command()?;
         if has_own_group {
@@ -120,11 +125,13 @@ impl Supervisor {
             }
             if let Some(code) = self.relay.code {
                 console::error(&format!("the relay has exited with code {code}, so the application stops too"), None);
+                // Without a request, the application gets a deadline below, instead of as long as it needs.
                 request = None;
                 break Code::Failed as u8;
             }
             if let Some(signal) = self.next_signal().await {
                 application.forward(signal);
+                // A later signal replaces an ambiguous request, but never a certain one.
                 if STOPPING.contains(&signal) && !request.is_some_and(StopRequest::is_certain) {
                     request = Some(StopRequest { signal, at: Instant::now() });
                 }
@@ -134,6 +141,7 @@ impl Supervisor {
         // An ambiguous signal, such as SIGHUP, counts as a stop request only if the application died of it.
         match request.filter(|request| request.is_certain() || code == code_of_signal(request.signal.as_raw())) {
             Some(request) if has_own_group => self.let_finish(&[application], request).await,
+            // Without a group, only the wrapper got the signal. SIGINT differs: the terminal sends it to the children too.
             Some(request) if request.signal != Signal::INT => self.let_orphans_finish(request).await,
             _ => self.stop(&[application]).await,
         }
@@ -158,6 +166,7 @@ impl Supervisor {
             };
 
             let is_stop = signal.is_some_and(|signal| CERTAIN_STOPS.contains(&signal));
+            // One request can arrive twice, as from `timeout`, so signals within `DEBOUNCE_WINDOW` count as one.
             if is_stop && request.at.elapsed() >= DEBOUNCE_WINDOW {
                 console::warning("after a second signal, the application's remaining processes get SIGKILL");
                 for processes in remaining {

@@ -14,6 +14,7 @@ const ROWS_MAX: usize = 20;
 const COLUMNS: [&str; 8] = ["TENANT", "STATE", "LAG", "PENDING", "RETRY", "DELAYED", "DEAD", "RELAY"];
 
 pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failure> {
+    // `survey` reads the status of each tenant, and returns the worst first.
     let all = survey(tenants::list(settings).await?).await;
 
     if format.json {
@@ -52,6 +53,7 @@ fn text(all: &[TenantStatus]) -> String {
     }
     for tenant in shown {
         if let Some(problem) = &tenant.problem {
+            // A problem can quote a remote error, whose control characters must not reach the terminal.
             text += &escape::line(&format!("{}: {problem}", tenant.name));
             text += "\n";
         }
@@ -72,6 +74,7 @@ fn totals(all: &[TenantStatus]) -> String {
 }
 
 fn row(tenant: &TenantStatus) -> Vec<String> {
+    // A query that failed must not look like an empty outbox.
     let count = |count: u64| if tenant.errors.is_empty() { count.to_string() } else { "-".into() };
 
     vec![

@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use tempfile::NamedTempFile;
 
 const URL: &str = "url = 'postgres://relay@db.example.com/shop'";
+/// `hunter2` stands for a secret, which no error or output may show.
 const COMMAND: &str = "password_command = ['vault', 'hunter2']";
 
 fn file(text: &str) -> NamedTempFile {
@@ -20,6 +21,8 @@ fn load(source: &[&str], variables: &[(&str, &str)]) -> Result<Settings, ConfigE
     Settings::load(Some(file.path()), &variables.collect())
 }
 
+/// The random text that stands in for the password when a command or IAM supplies it. The code that connects finds the
+/// login method by this handle, so equal handles share one cache of passwords.
 fn handle(settings: &Settings) -> Option<String> {
     match settings.databases()[0].location().password? {
         Password::Text(handle) => Some(handle),
@@ -36,10 +39,13 @@ fn invalid_keys_are_refused_by_name() {
         (&[URL, COMMAND, &password_file], "source.password_file and source.password_command are both set"),
         (&[URL, COMMAND, "iam = 'aws'"], "source.password_command and source.iam are both set"),
         (&[URL, "iam = 'aws'", "password = 'hunter2'"], "source.password and source.iam are both set"),
+        // Without a URL, the source is the default SQLite file.
         (&[COMMAND], "source.password_command does not apply to a SQLite source"),
         (&["url = 'mongodb://db.example.com/shop'", COMMAND], "does not apply to a MongoDB source"),
         (&["type = 'dynamodb'", "dynamodb.table = 'outbox'", "iam = 'aws'"], "does not apply to a DynamoDB source"),
+        // No shell splits the command, so its words must be a list.
         (&[URL, "password_command = 'vault read hunter2'"], "does not start with a program"),
+        // The lifetime is at least one second, and the timeout at most five minutes.
         (&[URL, COMMAND, "password_lifetime = '0s'"], "source.password_lifetime"),
         (&[URL, COMMAND, "password_command_timeout = '1h'"], "source.password_command_timeout"),
         (&[URL, "password_lifetime = '1m'"], "set without source.password_command"),
@@ -74,6 +80,7 @@ fn variables_set_and_unset_the_keys() {
     let from_variable = load(&[URL], &[("PASSWORD_COMMAND", r#"["vault", "hunter2"]"#)]).unwrap();
     assert_eq!(handle(&from_variable).unwrap(), handle(&load(&[URL, COMMAND], &[]).unwrap()).unwrap());
 
+    // A variable cannot remove a key from the file, so these two values turn the keys off.
     assert_eq!(handle(&load(&[URL, COMMAND], &[("PASSWORD_COMMAND", "[]")]).unwrap()), None);
     assert_eq!(handle(&load(&[URL, "iam = 'aws'"], &[("IAM", "off")]).unwrap()), None);
 }
@@ -86,6 +93,8 @@ fn the_command_is_not_shown() {
     assert!(!format!("{:?}", load(&[URL, COMMAND], &[]).unwrap()).contains("hunter2"));
 }
 
+/// `Config` is the older public type, which has no field for a command. The conversion must fail and point to `Settings`,
+/// instead of losing the login silently.
 #[test]
 fn the_released_config_does_not_drop_the_command() {
     assert!(Config::try_from(load(&[URL, COMMAND], &[]).unwrap()).unwrap_err().remedy.contains("Settings"));

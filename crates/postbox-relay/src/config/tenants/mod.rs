@@ -66,9 +66,11 @@ impl Default for TenantsSection {
 #[derive(Clone, Debug)]
 pub(crate) struct TenantMark {
     pub(crate) name: String,
+    /// Whether the aggregate id `42` is sent as `NAME/42`, so that consumers can tell two tenants' aggregates apart.
     prefixes_aggregate_ids: bool,
+    /// Whether event ids are mapped to ids that differ between tenants. The engine calls this swapping.
     separates_event_ids: bool,
-    /// The streams whose routes contain the name.
+    /// The streams whose routes contain the tenant's name. An event's own destination must not bypass those routes.
     streams_with_own_topics: BTreeSet<String>,
 }
 
@@ -131,7 +133,7 @@ impl Settings {
     }
 
     fn numbered_tenant(&self, number: u8) -> Result<TenantSettings, ConfigError> {
-        // A column may be a port.
+        // Every column gets a number, because a template may use it as the port of a URL.
         let columns = vec![number.to_string(); self.tenant_columns().len()];
         self.for_tenant(&format!("tenant{number}"), &columns)
     }
@@ -168,6 +170,7 @@ impl Settings {
             .map_err(|error| invalid(error.problem(), error.hint().unwrap_or("correct the tenant or [tenants]")))?;
 
         let mut claims = vec![("outbox", address.schema)];
+        // Escaping can give two tenants the same name in topics: both `a.b` and `a_2Eb` become `a_2Eb`.
         if self.has_tenant_topics() || self.source.archive.is_some() {
             claims.push(("name in topics and folders", topic_name));
         }
@@ -181,7 +184,8 @@ impl Settings {
         }
         let location = self.source_database().location();
 
-        // On MySQL, a schema is a database, which the URL's database does not contain.
+        // On MySQL, a schema is a database of its own, so tenants with different URLs would still share the default one. It
+        // therefore gets the tenant's name as a suffix. `chosen_schema` records that the operator has named the schema.
         if let Some(schema) = &section.schema {
             self.source.schema = template::fill(schema, values)?;
             self.source.chosen_schema = Some(self.source.schema.clone());
@@ -205,7 +209,8 @@ impl Settings {
                 *topic = topic.replace(template::NAME_PLACEHOLDER, topic_name);
             }
 
-            // A probe reads only one shard, so a stream that has more must be refused.
+            // A probe reads only one shard. With `None`, an existing stream would keep its number of shards instead of
+            // being refused.
             stream.shards = Some(1);
         }
     }

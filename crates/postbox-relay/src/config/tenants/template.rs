@@ -16,8 +16,8 @@ pub(super) fn placeholders(template: &str) -> impl Iterator<Item = &str> {
     template.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0))
 }
 
-/// Whether each brace belongs to a placeholder whose name SQL accepts without quotes. The text may be a secret, so an
-/// error must not quote it.
+/// Whether each brace belongs to a placeholder whose name SQL accepts without quotes, as a column of the listing. The text
+/// may be a secret, so the caller's error must not quote it.
 pub(super) fn is_well_formed(template: &str) -> bool {
     let is_word = |name: &str| {
         name.starts_with(|c: char| c.is_ascii_lowercase())

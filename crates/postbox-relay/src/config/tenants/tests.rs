@@ -23,6 +23,7 @@ fn special_characters_in_a_name_are_escaped() {
 
     let one = all.for_tenant("a/b?host=x&{tenant}.*ü", &[]).unwrap().settings;
 
+    // A URL gets percent-encoding, and a topic the same with `_`. The schema stays as it is, because SQL quotes it.
     let url = "postgres://me@db/shop_a%2Fb%3Fhost%3Dx%26%7Btenant%7D%2E%2A%C3%BC?sslmode=disable";
     assert_eq!(one.source.url().expose_secret(), url);
     assert_eq!(one.source.schema, "of a/b?host=x&{tenant}.*ü");
@@ -46,6 +47,7 @@ fn columns_fill_further_placeholders() {
     let all = settings(&[listing, "tenants.url = 'postgres://me@{server}/{db}?sslmode=disable'"]);
     all.validate().unwrap();
 
+    // `for_tenant` takes the values in this order.
     assert_eq!(all.tenant_columns(), ["db", "server"]);
     assert_eq!(all.for_tenant("acme", &["shop".into(), "eu-1:6432".into()]).unwrap().server, "eu-1:6432");
     assert!(all.for_tenant("acme", &[String::new(), "eu-1".into()]).is_err(), "that would be the default database");
@@ -67,6 +69,7 @@ fn mysql_tenants_get_databases_of_their_own() {
     let all = settings(&[FILE, url]);
     let outbox = |name: &str| all.for_tenant(name, &[]).unwrap().claims.remove(0);
 
+    // On MySQL, a schema is a database of the server, so a fixed name is the same for all tenants, whatever their URLs.
     assert_eq!(all.for_tenant("acme", &[]).unwrap().settings.source.schema, "postbox_acme");
     assert_eq!(outbox("acme"), outbox("ACME"), "the server may ignore case");
     assert!(problem(&[FILE, url, "tenants.schema = 'postbox'"]).contains("the same outbox"));
@@ -90,18 +93,26 @@ fn an_existing_table_can_be_in_the_tenants_schema() {
 fn unsupported_settings_are_refused() {
     for (parts, expected) in [
         (&[DATABASES][..], "exactly one of query and file"),
+        // The query runs in the database of `source.url`, which is not set.
         (&[DATABASES, "tenants.query = 'SELECT 1'"], "no database to run in"),
         (&[FILE], "have no URL"),
         (&[FILE, "source.url = 'sqlite:a.db'"], "needs PostgreSQL or MySQL"),
+        // Tenants must differ in their server, database or schema. Another user still reaches the same outbox.
         (&[FILE, "source.url = 'postgres://me@localhost/all'"], "the same outbox"),
         (&[FILE, "tenants.url = 'postgres://{tenant}@localhost/all'"], "the same outbox"),
         (&[FILE, "tenants.url = 'postgres://me@localhost/{Tenant}'"], "not part of a placeholder"),
+        // A file lists only names. Other placeholders need the columns of a query.
         (&[FILE, "tenants.url = 'postgres://me@localhost/{name}'"], "{name} has no value"),
+        // Keywords and options have quoting rules of their own, which a tenant's name could exploit.
         (&[FILE, "tenants.url = 'host=localhost dbname={tenant}'"], "must be a URL"),
         (&[FILE, "tenants.url = 'postgres://localhost/a?options={tenant}'"], "after its `?`"),
+        // This would skip a new tenant's first events.
         (&[FILE, DATABASES, "stream.main.begin = 'now'"], "begin"),
+        // A probe reads only one shard.
         (&[FILE, DATABASES, "stream.main.shards = 2"], "shards"),
+        // Heartbeats would keep every tenant busy.
         (&[FILE, DATABASES, "heartbeat.every = '1m'"], "heartbeat"),
+        // The minimum is 8: four for a running tenant, one more while it starts, one for the listing and two for probes.
         (&[FILE, DATABASES, "tenants.connections_max = 7"], "tenants.connections_max"),
     ] {
         let problem = problem(parts);

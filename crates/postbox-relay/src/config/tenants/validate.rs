@@ -29,7 +29,8 @@ impl TenantsSection {
         self.check_templates(settings)?;
         refuse_unsupported(settings)?;
 
-        // If two made-up tenants would use the same outbox or table, a template lacks a placeholder.
+        // If two made-up tenants would use the same outbox or table, a template lacks a placeholder. Here, `claims` are the
+        // resources that a tenant must have to itself.
         let first = settings.numbered_tenant(1)?;
         let second = settings.numbered_tenant(2)?;
         if let Some((shared, _)) = first.claims.iter().find(|claim| second.claims.contains(claim)) {
@@ -51,7 +52,8 @@ impl TenantsSection {
     /// The budget must cover one running tenant, the listing and the probes.
     fn check_connections_max(&self, tenant: &Settings) -> Result<(), ConfigError> {
         let TenantConnections { running, starting } = tenant.tenant_connections();
-        // A relay that only prints may exceed the smallest budget while it looks for consumers.
+        // An inlet is a stream's connection for filling queues. Without configured consumers, a stream might just print, so
+        // the minimum leaves its inlet out. Such a relay may exceed the smallest budget while it looks for consumers.
         let optional = if tenant.receive.is_empty() { tenant.inlet_connections(tenant.source_database()) } else { 0 };
 
         let least = running - optional + starting + Self::LISTING_CONNECTIONS + Self::PROBE_CONNECTIONS_MIN;
@@ -91,7 +93,7 @@ impl TenantsSection {
             return Err(invalid(problem, "use {tenant}, or list the tenants with tenants.query"));
         }
 
-        // Keywords and options have quoting rules of their own, which a name could otherwise use.
+        // A tenant's name could inject settings into a `keyword=value` string or a URL's options, whose quoting differs.
         if let Some(url) = self.url.as_ref().map(|url| url.expose_secret()) {
             let options = url.split_once('?').map_or("", |(_, options)| options);
             if !url.contains("://") || options.contains('{') {
@@ -115,6 +117,7 @@ fn refuse_unsupported(settings: &Settings) -> Result<(), ConfigError> {
 
     let source = &settings.source;
     let streams = || settings.stream.values();
+    // `Log` is postbox's own outbox, and not a change log.
     let is_polled = matches!(source.kind, SourceType::Log | SourceType::Table | SourceType::EventStore);
     let has_receiver = settings.receive.values().any(|consumer| !consumer.is_fed_by_streams());
 
@@ -123,9 +126,11 @@ fn refuse_unsupported(settings: &Settings) -> Result<(), ConfigError> {
         (!settings.sources.is_empty(), "[sources.NAME]", OTHER_RELAY),
         (has_receiver, "a consumer that reads a broker", OTHER_RELAY),
         (settings.stream.is_empty(), "a configuration without streams", "add a table [stream.main]"),
+        // Listening would take a connection for each idle tenant.
         (source.listen_url.is_some(), "source.listen_url", REMOVE),
         (settings.heartbeat.every.is_some(), "heartbeat.every, which would keep every tenant busy", REMOVE),
         (streams().any(|stream| stream.begin.is_some()), "begin, which would skip a new tenant's first events", REMOVE),
+        // Relays share the work by dividing the tenants, and the connection budget counts one shard per stream.
         (streams().any(|stream| stream.shards.is_some_and(|shards| shards > 1)), "shards", REMOVE),
     ];
     match conflicts.into_iter().find(|(is_set, ..)| *is_set) {

@@ -13,9 +13,11 @@ struct Simulation {
     now: Instant,
     counters: Snapshot,
     status: StreamStatus,
+    /// The number of the poll that found `status`.
     poll: u64,
     poll_failed: bool,
     source_refused: bool,
+    /// The number of sends that delivered events, over all shards of the stream.
     arrived: u64,
 }
 
@@ -153,10 +155,12 @@ fn only_a_lasting_database_outage_is_reported() {
     relay.poll_failed = true;
     relay.assert_detects(Problem::SourceFailing, |relay, second| {
         relay.counters.leading = false;
+        // These failures are less than `FAILURE_GAP_MAX` apart, so they form one outage.
         relay.counters.failures += u64::from(second.is_multiple_of(15));
     });
 
     relay.poll_failed = false;
+    // The problem is still reported until the lease has been held for `LEASE_STABLE_AFTER`.
     relay.advance(30, |relay, _| relay.counters.leading = true);
     assert_eq!(relay.advance(60, |_, _| {}), None, "the database has recovered");
 }
@@ -184,6 +188,7 @@ fn every_relay_reports_an_unowned_shard() {
     relay.status.owner = None;
     relay.assert_detects(Problem::Unowned, |_, _| {});
 
+    // This relay has never served the shard, so it has no counters. It needs both the grace period and a second poll.
     let mut history = History::default();
     let now = Instant::now();
     let mut other = |after, poll, owner: Option<&str>| {
@@ -239,6 +244,7 @@ fn rejections_are_reported_only_if_all_keys_fail() {
         }
     };
 
+    // One failing aggregate is no evidence against the sink.
     assert_eq!(Simulation::leading().advance(3_600, refuse(1)), None);
 
     let mut relay = Simulation::leading();
@@ -283,6 +289,7 @@ fn an_idle_stream_with_old_dead_events_is_healthy() {
     relay.counters.dead = 2;
     relay.counters.refused_keys = 2;
 
+    // The rejections count for `REJECTION_WINDOW`, and no longer, because no event waits behind the dead ones.
     relay.advance(60, |_, _| {});
     assert_eq!(relay.advance(3_600, |_, _| {}), None);
 }
@@ -297,6 +304,7 @@ fn unclaimed_pending_events_are_a_stall() {
 fn held_events_are_not_a_stall() {
     let held = |relay: &mut Simulation, _| {
         relay.status.pending = 100;
+        // The cursor advanced a second ago.
         relay.status.last_settled = Some(Duration::from_secs(1));
     };
 
@@ -306,6 +314,7 @@ fn held_events_are_not_a_stall() {
 #[test]
 fn ignored_events_do_not_hide_an_outage() {
     Simulation::leading().assert_detects(Problem::SinkUnavailable, |relay, second| {
+        // `published` includes the events that a route ignores. Only `accepted` shows that the sink works.
         relay.counters.published += 5;
         relay.counters.outages += u64::from(second.is_multiple_of(5));
         relay.counters.paused = true;

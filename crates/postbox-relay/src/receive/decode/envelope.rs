@@ -32,6 +32,7 @@ pub(super) fn text(bytes: &[u8]) -> Cow<'_, str> {
 pub(super) fn is_portable(message: &Incoming) -> bool {
     let has = |name| message.headers.get(name).is_some();
 
+    // A sink packs the headers that its broker cannot carry into `postbox_headers`, which may include these three.
     message.headers.get("event_id").is_some_and(|id| uuid::Uuid::try_parse_ascii(id).is_ok())
         && (["event_type", "aggregate_type", "aggregate_id"].into_iter().all(has) || has("postbox_headers"))
 }
@@ -41,7 +42,8 @@ pub(super) fn open<'a>(message: &'a Incoming, rules: Rules<'_>) -> Result<Opened
         return Err(TOO_LARGE.into());
     }
 
-    // postbox's group ids and AMQP properties only repeat its headers.
+    // On these brokers, the key (such as an SQS group id) and the AMQP properties of postbox's own messages only repeat
+    // their headers, so both are ignored.
     let is_redundant = ["amqp", "pubsub", "rabbitmq", "sqs"].contains(&rules.settings.origin())
         && match rules.recognition {
             Recognition::Whole => is_portable(message),
@@ -63,7 +65,8 @@ pub(super) fn open<'a>(message: &'a Incoming, rules: Rules<'_>) -> Result<Opened
         opened.headers.entry(name).or_insert(value.into());
     }
 
-    // Where messages have keys, postbox packs nothing, and these names would be the application's.
+    // A message that still has a key is from Kafka or another producer. postbox has packed nothing into it, so a header
+    // such as `tombstone` belongs to the application.
     if opened.key.is_none() {
         opened.unpack()?;
     }
@@ -131,9 +134,11 @@ impl Opened<'_> {
             |body: &[u8]| body.trim_ascii_start().starts_with(b"{") && serde_json::from_slice::<Version>(body).is_ok();
 
         match self.header("content-type") {
+            // The attributes are in the headers (binary mode), so the body is only the data.
             _ if self.header("ce_id").is_some() => false,
             Some(media) if media.starts_with("application/cloudevents+json") => true,
             _ => {
+                // With an id header, the message is the event itself, even if its payload looks like a CloudEvent.
                 self.header("event_id").or(self.header("id")).is_none() && self.body.as_deref().is_some_and(is_document)
             }
         }
@@ -147,6 +152,7 @@ impl Opened<'_> {
         let data = document.remove("data");
         let binary = document.remove("data_base64");
 
+        // This header describes the envelope. The payload's type is the attribute `datacontenttype`.
         self.headers.remove("content-type");
         for (name, value) in document.into_iter().filter(|(_, value)| value.get() != "null") {
             let value = string(value).unwrap_or_else(|| value.get().into());
@@ -156,6 +162,7 @@ impl Opened<'_> {
         let is_json = self.header("ce_datacontenttype").is_none_or(|media| media.to_lowercase().contains("json"));
         self.body = match (data, binary) {
             (Some(data), _) => {
+                // Text that is not JSON, such as XML, is embedded as a string and loses its quotes. JSON stays verbatim.
                 let payload = string(data).filter(|_| !is_json).unwrap_or_else(|| data.get().into());
                 Some(payload.into_bytes().into())
             }
@@ -182,6 +189,7 @@ impl Opened<'_> {
             string(bare.unwrap_or(body)).filter(|text| serde_json::from_str::<&RawValue>(text).is_ok());
         match quoted_document {
             Some(document) => self.body = Some(document.into_bytes().into()),
+            // A schema with a null payload is a tombstone.
             None if bare == Some(b"null") => self.body = None,
             None => self.body = bare.map(|bare| bare.to_vec().into()).or(self.body.take()),
         }
@@ -189,6 +197,7 @@ impl Opened<'_> {
 }
 
 /// The payload of `{"schema": .., "payload": ..}`.
+/// Kafka Connect's schemas have the field `optional`. Requiring it keeps an application's similar document intact.
 fn without_schema(json: &[u8]) -> Option<&[u8]> {
     #[derive(Deserialize)]
     struct Schema {

@@ -37,6 +37,7 @@ impl<'a> Parts<'a> {
             Field::Position => self.position.map(str::as_bytes),
             Field::Json(path) => {
                 let document = self.opened.body.as_deref().and_then(|body| std::str::from_utf8(body).ok());
+                // `RawValue` keeps the member's original text, so a payload's numbers and key order stay intact.
                 let member = |object: &'a str, name| {
                     Some(serde_json::from_str::<BTreeMap<String, &RawValue>>(object).ok()?.remove(name)?.get())
                 };
@@ -48,7 +49,8 @@ impl<'a> Parts<'a> {
         found.ok_or_else(|| format!("it lacks the field {field}; hint: correct fields.{key}"))
     }
 
-    /// CloudEvents allows any text in `extension`, so a value there that is not a number is no error.
+    /// Reads a number from the configured field, or else from the header named `key`, or else from `extension`, a
+    /// CloudEvents header such as `ce_sequence`. CloudEvents allows any text there, so a non-numeric value is no error.
     pub(super) fn number<T: std::str::FromStr>(
         &self,
         key: &str,
@@ -64,6 +66,7 @@ impl<'a> Parts<'a> {
     }
 }
 
+/// Decodes a JSON string. Any other value stays as it is, except that `text` escapes invalid UTF-8.
 fn unquoted<'a>(found: &'a [u8], field: &Field) -> Cow<'a, str> {
     let string = matches!(field, Field::Json(_)).then(|| serde_json::from_slice::<String>(found).ok()).flatten();
     string.map_or_else(|| text(found), Cow::Owned)

@@ -14,6 +14,7 @@ use postbox_sources::internal::queue::{QueueEvent, Recognition};
 use std::borrow::Cow;
 use uuid::Uuid;
 
+/// The headers that may hold an id, by precedence: those of postbox, CloudEvents, Debezium, AMQP and NATS.
 const ID_HEADERS: [&str; 5] = ["event_id", "ce_id", "id", "message_id", "Nats-Msg-Id"];
 
 #[derive(Clone, Copy, PartialEq)]
@@ -45,6 +46,7 @@ impl Format {
         let has = |name| opened.headers.contains_key(name);
         let is_uuid = |name| opened.headers.get(name).is_some_and(|id| Uuid::try_parse_ascii(id).is_ok());
         // An `id` that equals the key identifies the aggregate, and not the event.
+        // Without a key to compare it with, only a UUID is trusted.
         let has_debezium_id =
             || has("id") && opened.header("id") != opened.key && (opened.key.is_some() || is_uuid("id"));
 
@@ -53,7 +55,8 @@ impl Format {
         } else if has("ce_id") && has("ce_source") {
             Format::CloudEvent
         } else if rules.settings.origin() == "redis" {
-            Format::Other // an entry's fields are data
+            // The headers are the entry's fields, which are the application's data, so `id` does not point to Debezium.
+            Format::Other
         } else if has_debezium_id() {
             Format::Debezium
         } else {
@@ -88,6 +91,7 @@ pub(super) fn event_id<'a>(parts: &Parts<'a>, format: Format, rules: Rules<'_>) 
             is_scoped = !is_own_cloudevent(opened);
             header("ce_id")
         }
+        // Without an id header, the message's position in its topic serves, because a redelivery keeps it.
         (None, ..) => agreed_id(opened, format)?.or(parts.position.map(|position| ("position", position.into()))),
     };
     let (origin, text) = found
@@ -100,7 +104,9 @@ pub(super) fn event_id<'a>(parts: &Parts<'a>, format: Format, rules: Rules<'_>) 
     Ok(Id { text, uuid, origin })
 }
 
-/// On Kafka, postbox's CloudEvents have no header of their own. They keep their ids, which `trace` and `reconcile` look up.
+/// Recognises postbox's CloudEvents, which keep their ids so that `trace` and `reconcile` can look them up. On Kafka they
+/// have no header of their own, so their shape decides: a source such as `/order`, a UTC time with microseconds, and the
+/// aggregate id as both key and subject.
 pub(super) fn is_own_cloudevent(opened: &Opened<'_>) -> bool {
     let has_own_time = |time: Cow<'_, str>| time.len() == "1970-01-01T00:00:00.000000Z".len() && time.ends_with('Z');
 
@@ -110,6 +116,7 @@ pub(super) fn is_own_cloudevent(opened: &Opened<'_>) -> bool {
 }
 
 /// The id on which all headers that may hold one agree, and the first of their names.
+/// An ambiguous id is an error, because a wrong guess would make the inbox drop different events as duplicates.
 fn agreed_id<'a>(opened: &'a Opened<'_>, format: Format) -> Result<Option<(&'static str, Cow<'a, str>)>, String> {
     let candidates = ID_HEADERS.into_iter().filter_map(|name| Some((name, opened.header(name)?)));
     let candidates = Vec::from_iter(candidates.filter(|(_, text)| !text.trim().is_empty()));
@@ -153,6 +160,7 @@ pub(super) fn aggregate(parts: &Parts<'_>, format: Format, rules: Rules<'_>) -> 
     let declared = parts.find("aggregate_type", fields.aggregate_type.as_ref(), &["aggregate_type"])?;
     let declared = declared.map(Cow::into_owned).or_else(source);
 
+    // A configured field comes first, then the broker's key, and then the usual headers.
     let key = opened.key.clone().filter(|_| fields.aggregate_id.is_none());
     let id = parts.find("aggregate_id", fields.aggregate_id.as_ref(), &["aggregate_id", "ce_subject"])?;
 
@@ -163,6 +171,8 @@ pub(super) fn aggregate(parts: &Parts<'_>, format: Format, rules: Rules<'_>) -> 
         format != Format::Postbox && fields.aggregate_type.is_none() && (is_keyed || declared.is_none());
     let has_scope = rules.recognition == Recognition::Whole && is_type_inferred;
 
+    // `parts.topic` is the message's own topic. `rules.topic` is the configured one, so topics under a wildcard share one
+    // order. `scope_of_topic` removes Debezium's prefix `outbox.event.`.
     Ok(Aggregate {
         is_type_declared: declared.is_some(),
         r#type: declared.unwrap_or_else(|| QueueEvent::scope_of_topic(parts.topic).into()),

@@ -58,6 +58,7 @@ pub(super) struct Rules<'a> {
 /// A decoded message.
 pub(super) struct Reading {
     pub(super) event: QueueEvent,
+    /// This and `id_origin` describe for the operator how the message was recognized, and where its id was found.
     pub(super) format: &'static str,
     pub(super) id_origin: &'static str,
     /// Whether the payload is the message's body, which is then left for the caller to move.
@@ -83,6 +84,8 @@ pub(super) fn event(fetched: Fetched, translation: Translation, rules: Rules<'_>
         Err(problem) => problem,
     };
 
+    // The message is stored as a dead event. A huge header becomes its payload, because only a payload is stored without
+    // several copies in memory. A Redis entry without a body gets its fields as one, in JSON.
     if message.headers.bytes() > decodable_bytes_max(rules.settings) {
         message = stored::with_largest_header_as_body(message);
     } else if message.body.is_none() {
@@ -141,6 +144,7 @@ fn read_fields(message: &Incoming, opened: Opened<'_>, rules: Rules<'_>) -> Resu
     // The inbox stores this hash, to tell a duplicate from another event with the same id. An empty name matches any.
     let digest = Digest::new(
         event_type.as_deref().unwrap_or_default(),
+        // An undeclared type is only the topic's name, which would differ if the same event arrived on another topic.
         if aggregate.is_type_declared { &aggregate.r#type } else { "" },
         aggregate.id.as_deref().unwrap_or_default(),
     );
@@ -148,6 +152,8 @@ fn read_fields(message: &Incoming, opened: Opened<'_>, rules: Rules<'_>) -> Resu
     let mut event = QueueEvent {
         event_id: id.uuid,
         digest,
+        // A replayed or reread message carries the time at which it was written, because the inbox may have forgotten
+        // its id.
         repeat_of: message.repeat_of.into_iter().chain(identity::replay_of(&opened, id.uuid)).min(),
         topic: topic.into(),
         event_type: event_type.unwrap_or_default().into(),
@@ -205,11 +211,14 @@ fn separate_dead_letter(event: &mut QueueEvent, opened: &Opened<'_>, rules: Rule
     }
 
     let Some(choice) = settings.dead_letters else {
+        // Without the key, the letter is refused if its event could reach this consumer too. `dead-topic` is the
+        // event's own topic. If that is unknown, only a consumer that reads nothing but the letter's topic is safe.
         let is_subscribed = match opened.header("dead-topic") {
             Some(topic) => settings.topic_for(&topic).is_some(),
             None => settings.topics != [&*event.topic],
         };
-        // A queue's bindings are not known.
+        // If `topics` names a broker's queues or subscriptions, the receiver cannot see which topics feed them, and
+        // must assume that the event's topic does. Legacy consumers are exempt from this rule.
         let may_be_bound = !settings.reads_groups() && rules.recognition == Recognition::Whole;
         if is_subscribed || may_be_bound {
             return Err(format!(
@@ -221,6 +230,7 @@ fn separate_dead_letter(event: &mut QueueEvent, opened: &Opened<'_>, rules: Rule
     };
 
     event.event_id = identity::derived_id("postbox.dead_letter", &event.event_id.to_string());
+    // The sequence number belongs to the event as well, so the letter must not use it up.
     event.aggregate_seq = None;
     if choice == DeadLetters::Ignore {
         event.fate = Fate::Ignore;
@@ -234,8 +244,10 @@ fn remaining_headers(opened: &Opened<'_>, id: &str, event: &QueueEvent, payload:
     let remains = |&(name, value): &(&str, &[u8])| match name {
         // An id stays if the event's id is only its hash.
         "event_id" | "id" => value != id.as_bytes() || Uuid::try_parse(id) != Ok(event.event_id),
+        // On a message from postbox, this is only the sink's deduplication id.
         "Nats-Msg-Id" => !is_own,
         "aggregate_id" => event.aggregate_id.as_deref().map(str::as_bytes) != Some(value),
+        // A header that supplies the payload stays only if it is text, which the JSON of the headers can hold unchanged.
         _ if matches!(payload, Some(Field::Header(header)) if header == name) => stored::as_text(value).is_some(),
         _ => !CONSUMED_HEADERS.contains(&name),
     };

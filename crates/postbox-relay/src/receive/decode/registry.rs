@@ -6,6 +6,7 @@ use postbox_sinks::internal::receive::Fetched;
 use postbox_sinks::internal::schemas::{Decoded, Decoder, ID_HEADER};
 use postbox_sources::internal::queue::Recognition;
 
+/// A producer may name the key's schema in this header instead of in a prefix. `ID_HEADER` does the same for the body.
 const KEY_ID_HEADER: &str = "__key_schema_id";
 const REGISTRY_HINT: &str = "check that [receive.NAME.registry] names the producer's registry";
 
@@ -31,10 +32,13 @@ impl Translation {
         let mut translation = Translation::default();
         let Fetched::Message(message) = fetched else { return Ok(translation) };
 
+        // `open` unwraps the envelope. Its error is ignored here, because decoding the event opens the message again
+        // and reports it.
         if let Some(body) = envelope::open(message, rules).ok().and_then(|opened| opened.body) {
             translation.body = registry.decode(&body, message.headers.get(ID_HEADER)).await?;
         }
 
+        // By default, the key may become the aggregate id. If `fields.aggregate_id` is configured, the key is left as it is.
         let Some(key) = message.key.as_deref().filter(|_| rules.settings.fields.aggregate_id.is_none()) else {
             return Ok(translation);
         };
@@ -50,9 +54,10 @@ impl Translation {
         Ok(translation)
     }
 
-    /// The error is a problem with a hint.
+    /// Replaces the message's key and body with their decoded forms. An error makes the message a dead event.
     pub(super) fn apply(self, opened: &mut Opened<'_>, rules: Rules<'_>) -> Result<(), String> {
-        // A consumer with the `Legacy` rules of release 0.3.0 takes such a key as it is.
+        // A wrong guess would give the event another aggregate id, so the default rules, `Whole`, refuse the key. A
+        // consumer with the `Legacy` rules of release 0.3.0 takes it as it is.
         if self.is_key_ambiguous && rules.recognition == Recognition::Whole {
             return Err("its key may be encoded with a schema; hint: set registry.encoded_keys to true or false".into());
         }
@@ -63,6 +68,7 @@ impl Translation {
                 return Err(format!("the key is invalid: {problem}; hint: check registry.encoded_keys"));
             }
             Decoded::Json(json) => {
+                // A string loses its quotes. Any other key, such as a number or a record, is used as JSON text.
                 let text =
                     serde_json::from_slice::<String>(&json).unwrap_or_else(|_| envelope::text(&json).into_owned());
                 opened.key = Some(text.into());
@@ -74,6 +80,7 @@ impl Translation {
             Decoded::Unchanged => {}
             Decoded::Invalid(problem) => return Err(format!("{problem}; hint: {REGISTRY_HINT}")),
             Decoded::Json(json) => {
+                // These headers describe the encoded body. Without them, the content type defaults to JSON.
                 let outdated = ["content_type", "content-type", "ce_datacontenttype", ID_HEADER];
                 opened.headers.retain(|name, _| !outdated.contains(&&**name));
                 opened.body = Some(json.into());

@@ -27,7 +27,7 @@ const MOVED: &str = "postbox_payload_header";
 /// With this prefix, a header that is not text is repeated in base64.
 const BINARY_PREFIX: &str = "postbox_base64:";
 
-/// The escaped text of a longer binary header is cut.
+/// The escaped text of a longer binary header is cut. Its copy in base64 stays complete.
 const ESCAPED_BYTES_MAX: usize = 64 << 10;
 
 /// PostgreSQL can read no member of a JSON object that has a NUL anywhere.
@@ -68,6 +68,7 @@ pub(super) fn undecodable(topic: &str, message: Incoming, reason: String) -> Que
         topic: topic.replace('\0', "\\0"),
         schema_version: 1,
         content_type: "application/octet-stream".into(),
+        // The first value of a name wins, so the real key and position must precede the producer's headers.
         headers: headers_json(key.into_iter().chain(position_header).chain(headers.iter()).chain(properties)),
         fate: Fate::Undecodable(reason.replace('\0', "\\0")),
         payload: message.body,
@@ -75,6 +76,8 @@ pub(super) fn undecodable(topic: &str, message: Incoming, reason: String) -> Que
     }
 }
 
+/// Like `undecodable`, for a message that the broker's client itself could not read. The header lets `original` restore
+/// the problem, so that the message is not later taken for a readable one.
 pub(super) fn unreadable(topic: &str, mut message: Incoming, problem: &str) -> QueueEvent {
     message.headers.push(UNREADABLE, problem.as_bytes());
     let hint = "have the producer send it again as text or bytes, then discard this event";
@@ -102,6 +105,7 @@ pub(super) fn gap(topic: &str, text: &str) -> QueueEvent {
                    then discard this event";
     }
 
+    // The text takes the place of the position, from which `original` restores the gap.
     let marker = undecodable(topic, Incoming { position: Some(text.into()), ..Incoming::default() }, reason);
     QueueEvent { event_id: Uuid::now_v7(), event_type: GAP.into(), ..marker }
 }

@@ -1,8 +1,8 @@
 //! Messages of each producer, and those that cannot be decoded.
 //!
 //! `config` is the text of a `[receive.NAME]` table, and is empty for the defaults. `original` turns an undecodable event
-//! back into its message, as a retry does. Events in the same lane are applied in order. `recognition = 'legacy'` selects the
-//! rules of release 0.3.0 for ids and order.
+//! back into its message, as a retry does. Events in the same lane are applied in order. `recognition = 'legacy'` selects
+//! the rules of release 0.3.0 for ids and order.
 
 use super::*;
 use postbox_engine::{Event, EventParts, Headers, Route, Rule};
@@ -26,6 +26,7 @@ fn message(key: Option<&str>, headers: &[(&str, &str)], body: &str) -> Incoming 
         key: key.map(Into::into),
         headers: all,
         body: Some(body.into()),
+        // The position in the topic supplies the event id if no header does.
         position: Some("7".into()),
         ..Incoming::default()
     }
@@ -40,6 +41,7 @@ fn event_of(fetched: Fetched, config: &str) -> QueueEvent {
     let topic = settings.topics.first().map_or("outbox.event.order", String::as_str);
     event(
         fetched,
+        // No schema registry has decoded the key or the body.
         Translation::default(),
         Rules { settings, recognition: settings.recognition.unwrap_or_default(), topic },
     )
@@ -89,6 +91,8 @@ fn every_envelope_gives_the_same_event() {
                 event_type: "order.placed".into(),
                 aggregate_type: "büro".into(),
                 aggregate_id: Some("42".into()),
+                // A CloudEvent with a key is ordered within its topic, here without Debezium's prefix `outbox.event.`. The
+                // other envelopes have postbox's headers, so their aggregate type is the scope.
                 order_scope: envelope.starts_with("cloudevents").then(|| "order".into()),
                 is_from_postbox: true,
                 aggregate_seq: Some(7),
@@ -97,6 +101,7 @@ fn every_envelope_gives_the_same_event() {
                 headers: event.headers.clone(),
                 payload: payload.map(Into::into),
                 fate: Fate::Apply,
+                // The inbox uses this hash to tell a duplicate from another event with the same id.
                 digest: Digest::new("order.placed", "büro", "42"),
                 repeat_of: None,
             };
@@ -107,6 +112,7 @@ fn every_envelope_gives_the_same_event() {
 
 #[test]
 fn debezium_is_read_with_either_converter() {
+    // Kafka Connect's StringConverter writes bare values. Its JsonConverter quotes strings, and may add a schema.
     let described = |payload: &str| format!(r#"{{"schema":{{"type":"string","optional":false}},"payload":{payload}}}"#);
     let document = r#"{"total": 1}"#;
     let quoted = r#""{\"total\": 1}""#;
@@ -128,7 +134,9 @@ fn an_id_that_is_no_uuid_is_unique_only_within_its_source() {
     let of = |source| decoded(message(None, &[("ce-id", "1"), ("ce-source", source), ("ce-sequence", "a")], ""), "");
 
     assert_ne!(of("urn:shop").event_id, of("urn:billing").event_id);
+    // The id is a hash of the source and `ce-id`. Inboxes store it, so it must never change.
     assert_eq!(of("urn:shop").event_id.to_string(), "f2713d54-5e3f-8da7-abef-f76dd87ee2f9");
+    // CloudEvents allows any text as a sequence, so `a` is ignored instead of failing the message.
     assert_eq!((of("urn:shop").aggregate_id, of("urn:shop").aggregate_seq), (None, None));
 }
 
@@ -158,9 +166,11 @@ fn an_undecodable_message_is_kept_and_decoded_after_a_fix() {
     let event = event_of(original(&dead), fields);
     assert_eq!(event, decoded(message(Some("42"), &[("v", "3")], body), fields));
     assert_eq!((&*event.event_type, event.schema_version, payload(&event)), ("paid", 3, r#"{"sum": 1.10}"#));
+    // These two ids would be equal if they were parsed as `f64`.
     assert_ne!(event.event_id, decoded(message(None, &[("v", "3")], &body.replace("234,", "235,")), fields).event_id);
 }
 
+/// The id must stay free, or the inbox would drop the correctly decoded event as a duplicate.
 #[test]
 fn damaged_messages_do_not_take_their_event_id() {
     for header in [("postbox_headers", "["), ("postbox_encoding", "zip"), ("aggregate_seq", "x"), ("event_type", "a\0")]
@@ -170,6 +180,8 @@ fn damaged_messages_do_not_take_their_event_id() {
     }
 }
 
+/// A gap is a range of messages that the broker no longer has. A retry cannot restore the content in either case, even with
+/// a setting that supplies an id.
 #[test]
 fn a_gap_and_an_unreadable_body_stay_dead() {
     for fetched in [Fetched::Gap("offsets 1 to 5".into()), Fetched::Unreadable(message(None, &[], "x"), "odd".into())] {
@@ -180,6 +192,8 @@ fn a_gap_and_an_unreadable_body_stay_dead() {
 
 #[test]
 fn an_ambiguous_id_needs_a_configured_field() {
+    // A wrong guess would make the inbox drop different events as duplicates. On Redis, `id` is the application's data. On
+    // Kafka, this `id` equals the key, so it names the aggregate. On NATS, the two headers disagree.
     let cases = [
         ("redis", None, &[("id", "42"), ("message_id", "m1")][..]),
         ("redis", None, &[("id", ID)]),
@@ -197,7 +211,8 @@ fn an_ambiguous_id_needs_a_configured_field() {
     assert_eq!(decoded(agreeing, "").event_id.to_string(), ID);
 }
 
-/// `postbox-consumer` pins its own ids for the first two messages.
+/// Inboxes store these hashes, so a change would apply redelivered events again. `postbox-consumer` pins its own ids for the
+/// first two messages.
 #[test]
 fn derived_ids_never_change() {
     let id = |headers: &[(&str, &str)]| {
@@ -222,30 +237,38 @@ fn one_key_is_one_lane_unless_the_user_names_the_type() {
     };
 
     assert_eq!(lanes(""), [decoded(message(Some("42"), &[("id", ID)], ""), "").lane(); 2]);
+    // With these settings, the source counts as the aggregate type and separates the lanes. Sequence order needs that,
+    // because its numbers belong to the aggregate that the producer has declared.
     for config in ["fields.aggregate_type = 'header:ce_source'", "order = 'sequence'", "recognition = 'legacy'"] {
         assert_ne!(lanes(config)[0], lanes(config)[1], "{config}");
     }
 }
 
+/// A dead letter has its event's id, so the inbox would drop the event itself if the stream retried it later.
 #[test]
 fn a_dead_letter_keeps_its_id_only_where_its_event_cannot_arrive() {
     let headers = [("event_id", ID), ("dead-reason", "x"), ("dead-attempts", "1"), ("dead-topic", "events.order")];
     let with = |config: &str| decoded(message(None, &headers, ""), config);
 
     assert_eq!(with("from = 'nats'\ntopics = ['events.dead']").event_id.to_string(), ID);
+    // The wildcard covers `events.order`, the event's own topic. On RabbitMQ, the receiver cannot see which topics feed the
+    // queue. In both cases, the operator must choose with `dead_letters`.
     assert!(is_dead_with(&with("from = 'nats'\ntopics = ['events.>']\nrecognition = 'legacy'"), "dead_letters"));
     assert!(is_dead_with(&with("from = 'rabbitmq'\ntopics = ['billing']"), "dead_letters"));
     assert_eq!(with("dead_letters = 'ignore'").fate, Fate::Ignore);
+    // An applied letter gets a derived id, and keeps the original one in a header.
     assert!(with("dead_letters = 'apply'").headers.contains(ID));
 }
 
 #[test]
 fn binary_headers_and_keys_survive_a_retry() {
+    // The bytes have a NUL, invalid UTF-8, and text that looks like an escape. `ID_HEADER` names a schema in a registry.
     let bytes = b"\x01\0\xff\\x00";
     let mut arrived = Incoming { key: Some(bytes.into()), ..message(None, &[("a\0", "\0")], "") };
     arrived.headers.push(ID_HEADER, bytes);
 
     let dead = decoded(arrived, "fields.event_id = 'header:missing'");
+    // PostgreSQL can read no member of a JSON object that has a NUL anywhere.
     assert!(!dead.headers.contains("u0000"), "{}", dead.headers);
 
     let Fetched::Message(retried) = original(&dead) else { panic!("{dead:?}") };

@@ -30,13 +30,15 @@ pub(super) fn check(name: &str, stream: &StreamSettings, route: &Route, samples:
 fn is_ordered_separately(sink: &str, has_exchange: bool, topic: &str) -> bool {
     match sink {
         "kafka" | "pubsub" | "redis" => true,
+        // With an exchange, whether it is configured or named in the topic, the topic supplies only a routing key.
         "amqp" | "rabbitmq" => !has_exchange && !topic.starts_with("/exchanges/"),
         "sns" | "sqs" => topic.ends_with(".fifo"),
         _ => false,
     }
 }
 
-/// Pairs each aggregate type in the rules with the topics that it can reach. A pattern matches its own text.
+/// Pairs each aggregate type in the rules with the topics that it can reach. A pattern such as `order*` matches its own
+/// text, so it serves as its own example.
 fn example_topics<'a>(rules: &'a [Rule], route: &Route) -> Vec<(&'a str, String)> {
     let aggregate_types = BTreeSet::from_iter(rules.iter().map(|rule| rule.aggregate_type.as_deref().unwrap_or("*")));
 
@@ -63,6 +65,7 @@ fn warning(stream: &str, aggregate_type: &str, first: &str, second: &str) -> Fin
     let hint = "if a consumer needs their order, choose the topic by aggregate type alone, \
         as in `{ topic = \"{aggregate_type}\" }`, and give the events no `destination`";
 
+    // A split is harmless if no consumer needs the order, so it does not fail the check.
     Finding { ok: true, what, remedy: Some(hint.into()) }
 }
 
@@ -82,9 +85,11 @@ mod tests {
         for (rules, splits) in [
             ("{ event_type = 'order.*', topic = '{event_type}' }", true),
             ("{ event_type = '*.paid', topic = 'a' }, { aggregate_type = 'order*', topic = 'b' }", true),
+            // Only one event type has a route, so there is only one topic.
             ("{ event_type = 'paid', topic = '{event_type}' }", false),
             ("{ event_type = 'paid', ignore = true }, { topic = '{aggregate_type}' }", false),
             ("{ aggregate_type = 'order', topic = 'a' }, { topic = 'b' }", false),
+            // The first rule matches every event, so the second never applies.
             ("{ topic = 'a' }, { topic = '{event_type}' }", false),
         ] {
             assert_eq!(warns("kafka", rules), splits, "{rules}");
