@@ -3,6 +3,9 @@
 //! A [`TokenProvider`] fetches one token. A [`TokenSource`] calls the provider in the background, and passes each new
 //! token to the librdkafka clients that subscribe to it. The options are part of every build, so that a build without
 //! a provider can name the missing feature.
+//!
+//! Errors name the features `kafka-oidc` and `kafka-msk-iam` of the crates that users build. Those turn on `oidc` and
+//! `msk-iam` in this crate.
 
 mod config;
 #[cfg(feature = "msk-iam")]

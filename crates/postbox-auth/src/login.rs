@@ -116,8 +116,10 @@ impl Login {
         attempt: impl Fn(String) -> F,
         is_rejection: impl Fn(&E) -> bool,
     ) -> Result<T, Failure<E>> {
+        // An IAM token is valid for one endpoint. A command's password serves all of them, and is cached under `None`.
         let key = self.is_iam().then(|| endpoint.clone());
         let mut password = self.password(&key, endpoint).await.map_err(Failure::NoPassword)?;
+        // If the password has just been fetched, fetching it again would not help.
         let mut is_last_attempt = password.is_new();
 
         loop {
@@ -132,6 +134,7 @@ impl Login {
             }
 
             let next = self.password(&key, endpoint).await.map_err(Failure::NoPassword)?;
+            // The cache backs off between fetches, and returns the rejected password in the meantime.
             if next.is_same_fetch(&password) {
                 return Err(Failure::Outdated(rejection));
             }

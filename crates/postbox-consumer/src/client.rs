@@ -30,6 +30,7 @@ impl ClientOptions {
 
     pub(crate) fn config(&self, group: &str) -> ClientConfig {
         let mut config = postbox_auth::internal::kafka_client_config();
+        // A new group must not skip the events that are already in the topic. The statistics supply the consumer's lag.
         config.set("auto.offset.reset", "earliest").set("statistics.interval.ms", "5000").set("client.id", group);
 
         // With the consumer protocol (KIP-848) the broker assigns partitions, and librdkafka rejects a strategy.
@@ -37,6 +38,7 @@ impl ClientOptions {
             config.set("partition.assignment.strategy", "cooperative-sticky");
         }
         // While all brokers are down, librdkafka connects twice per backoff, and does not lengthen it.
+        // The longer backoff could exceed a maximum that the user has set, which librdkafka would reject.
         if self.choice("reconnect.backoff.max.ms").is_none() {
             config.set("reconnect.backoff.ms", "500");
         }
@@ -62,6 +64,7 @@ impl ClientOptions {
         }
 
         let conflicts = |(name, value): &&(String, String)| {
+            // The prefix covers both of librdkafka's spellings, `sasl.mechanism` and `sasl.mechanisms`.
             let is_other_mechanism = name.starts_with("sasl.mechanism") && value != "OAUTHBEARER";
             name.contains("oauthbearer") || is_other_mechanism
         };

@@ -1,5 +1,7 @@
 //! Stores permanently failed events in the `inbox_dead` table, and applies those that an operator marks with
 //! `inbox_retry`. Also holds the inbox's startup check and periodic cleanup.
+//!
+//! In this crate, a dead letter is a row of that table, not a message on a topic. Its column `again` is the mark.
 
 use crate::error::ErrorKind;
 use crate::worker::{SequenceGap, TIMEOUT_MARGIN, Worker, panic_message};
@@ -23,6 +25,7 @@ pub(crate) async fn clean_up<H>(worker: &Worker<H>) {
     let schema = worker.consumer.inbox.quoted_schema();
     let consumer = worker.consumer.inbox.consumer();
 
+    // A consumer that deduplicates by sequence number records its events in `inbox_position` instead of `inbox`.
     let applied = format!(
         "DELETE FROM {schema}.inbox_dead d
          WHERE consumer = $1
@@ -32,6 +35,7 @@ pub(crate) async fn clean_up<H>(worker: &Worker<H>) {
                           AND p.aggregate_type = d.delivery->>'aggregate_type'
                           AND p.aggregate_id = d.delivery->>'aggregate_id'))"
     );
+    // The condition only uses up `$1`, which the loop binds for both statements.
     let expire = format!("SELECT {schema}.inbox_expire() WHERE $1 <> ''");
 
     for sql in [applied, expire] {
@@ -52,6 +56,7 @@ pub(crate) async fn check_inbox(pool: &PgPool, inbox: &Inbox) -> Result<(), Data
 pub(crate) async fn store<H>(worker: &Worker<H>, event: &Delivery, error: &Error) -> Result<(), Error> {
     let inbox = &worker.consumer.inbox;
     let mut delivery = serde_json::to_value(event)?;
+    // If the consumer applies events by sequence number, `inbox_discard` must also move the aggregate past this number.
     delivery["in_order"] = worker.consumer.numbered.is_some().into();
     // PostgreSQL text cannot contain NUL.
     let reason = error.to_string().replace('\0', "");
@@ -74,6 +79,7 @@ pub(crate) async fn store<H>(worker: &Worker<H>, event: &Delivery, error: &Error
 /// so NULs become U+FFFD and the original document is stored as a string in the field `exact`.
 fn queryable_json(mut delivery: serde_json::Value) -> String {
     let without_nul = |json: &str| {
+        // Splitting at escaped backslashes protects a text that contains a literal backslash followed by `u0000`.
         let between_backslashes = json.split(r"\\").map(|piece| piece.replace(r"\u0000", r"\ufffd"));
         between_backslashes.collect::<Vec<_>>().join(r"\\")
     };
@@ -96,6 +102,7 @@ pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), E
     let ids: Vec<String> = sqlx::query_scalar(AssertSqlSafe(sql)).bind(inbox.consumer()).fetch_all(pool).await?;
 
     for id in ids {
+        // The margin lets the server's statement timeout fire first.
         let timeout = worker.consumer.effect_timeout.saturating_add(TIMEOUT_MARGIN);
         let applied = tokio::time::timeout(timeout, AssertUnwindSafe(apply(worker, &id)).catch_unwind()).await;
         let applied = match applied {
@@ -111,6 +118,7 @@ pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), E
             Err(error) if error.is::<SequenceGap>() => continue, // stays marked for the next poll
             Err(error) => error,
         };
+        // A deadlock, a serialization failure or an outage is not the event's fault, so it stays marked and uses no attempt.
         if ErrorKind::of(&error) == ErrorKind::Conflict || worker.is_outage(&error).await {
             return Err(error);
         }

@@ -9,6 +9,7 @@ use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 /// One delivery of an event from Kafka.
+// Serde stores a delivery as a dead letter. The id, the payload and the attempts are skipped, because they have own columns.
 #[derive(Clone, Debug, serde::Serialize, serde::Deserialize)]
 pub struct Delivery {
     /// The event id, which is the same for every redelivery. Use it as the idempotency key for external calls.
@@ -60,6 +61,7 @@ impl Delivery {
         let mut headers = text_headers(message);
         let payload = unwrap_cloudevent(&mut headers, message.payload());
         let find = |name: &str| headers.iter().find(|(known, _)| known == name).map(|(_, value)| &**value);
+        // CloudEvents calls `event_type` just `type`, so its header is `ce_type`.
         let find_or_ce = |name: &str| find(name).or_else(|| find(&format!("ce_{}", name.trim_start_matches("event_"))));
         let partition = message.partition();
         let offset = message.offset();

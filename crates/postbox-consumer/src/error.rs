@@ -105,6 +105,7 @@ mod tests {
         assert_eq!(ErrorKind::of(&"anything".into()), ErrorKind::Event);
         assert_eq!(ErrorKind::of(&Wrapped(sqlx::Error::PoolTimedOut).into()), ErrorKind::Outage, "a wrapped error");
 
+        // These are a shutdown, too many connections and a read-only server, then a cancellation and a unique violation.
         assert!(is_outage("57P01") && is_outage("53300") && is_outage("25006"));
         assert!(!is_outage("57014") && !is_outage("23505"), "a statement that took too long may always do so");
     }

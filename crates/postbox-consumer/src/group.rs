@@ -22,7 +22,8 @@ use tokio::sync::{Notify, oneshot};
 const COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 /// All offsets are committed again at this interval, because asynchronous commits are not confirmed.
 const RECOMMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// When the buffer is full and no event has finished for this long, events that wait on a gap start to fail.
+/// When the buffer is full and no event has finished for this long, events that wait for a missing sequence number start to
+/// fail. They would otherwise keep the buffer full, and the missing event could never be read.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -112,7 +113,7 @@ impl Shared {
         Next::Work(events)
     }
 
-    /// Marks an event as finished, so that its offset can be committed.
+    /// Marks an event as finished, so that its offset can be committed. The worker keeps the key until it calls `release`.
     pub(crate) fn done(&self, event: &Delivery) {
         let mut state = self.lock();
         state.done(event);
@@ -132,7 +133,8 @@ impl Shared {
     }
 
     /// Releases a key and requeues the `remaining` events, unless their partition was revoked. `until` delays the next
-    /// attempt. `sort` reorders the queue by sequence number.
+    /// attempt. `sort` reorders the queue by sequence number, because a missing event may be behind the one that
+    /// waits for it.
     pub(crate) fn release(&self, key: u64, mut remaining: Vec<Delivery>, until: Option<Instant>, sort: bool) {
         let mut state = self.lock();
         for event in &remaining {
@@ -210,6 +212,7 @@ impl Shared {
 
     fn enqueue(&self, event: Delivery) {
         let mut state = self.lock();
+        // `begin` refuses an event that is already pending, which Kafka can deliver again after a rebalance.
         if !state.stopping && state.offsets.begin(&partition_of(&event), &event) {
             state.keys.enqueue(event);
             drop(state);
@@ -223,6 +226,7 @@ impl Shared {
         let mut state = self.lock();
         state.keys.forget(|event| revoked.contains(&partition_of(event)));
 
+        // With this threshold, every finished or released event wakes the reader, however full the buffer is.
         state.wake_below = usize::MAX;
         let busy = |state: &State| revoked.iter().any(|partition| state.in_flight.contains_key(partition));
         let mut state = self.wait(state, self.drain_timeout, busy);
@@ -231,6 +235,8 @@ impl Shared {
         }
 
         state.keys.forget(|event| revoked.contains(&partition_of(event))); // events requeued during the wait
+
+        // An earlier asynchronous commit may have been lost, so the last commit before the handover repeats every offset.
         state.offsets.resend_all();
         let changed = state.offsets.take_changed();
         for partition in revoked {
@@ -273,6 +279,7 @@ impl ClientContext for Context {
 
     fn stats(&self, statistics: Statistics) {
         let partitions = statistics.topics.values().flat_map(|topic| topic.partitions.values());
+        // librdkafka reports an unknown lag as -1.
         let lag = partitions.map(|partition| partition.consumer_lag.max(0).unsigned_abs()).sum();
         self.0.counts.lag.store(lag, std::sync::atomic::Ordering::Relaxed);
     }
@@ -320,6 +327,8 @@ impl Group {
         let config = consumer.client.config(&consumer.group);
         let reader: Arc<BaseConsumer<Context>> = Arc::new(config.create_with_context(Context(shared.clone()))?);
 
+        // This subscription supplies the client with OAuth tokens. It holds a reference to the reader, so it is
+        // dropped first.
         let subscription = tokens.map(|tokens| tokens.subscribe(reader.clone(), |reader| reader.client()));
         reader.subscribe(&consumer.topics.iter().map(|topic| &**topic).collect::<Vec<&str>>())?;
 
@@ -379,6 +388,7 @@ fn read(reader: &BaseConsumer<Context>, shared: &Shared) -> KafkaResult<()> {
                 Ok(()) => paused = should_pause,
                 Err(error) => {
                     tracing::debug!(%error, "cannot pause or resume partitions");
+                    // The flag makes the next iteration try again.
                     shared.reassigned.store(true, SeqCst);
                 }
             }

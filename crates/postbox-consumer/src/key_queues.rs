@@ -1,5 +1,5 @@
 //! Per-key event queues between the reader and the workers. At most one worker holds a key at a time, which keeps the
-//! key's events in order. Pure state: no clock and no I/O.
+//! key's events in order. A key is a hash of the topic and the Kafka message key. Pure state: no clock and no I/O.
 
 use crate::Delivery;
 use std::collections::{BTreeSet, HashMap, VecDeque};
@@ -97,6 +97,7 @@ impl KeyQueues {
         let Some(queue) = self.queues.get_mut(&key) else { return };
         let Some(aggregate_type) = queue.events.front().map(|first| first.aggregate_type.clone()) else { return };
 
+        // Aggregates of different types can have the same message key, but each has its own sequence.
         let is_sortable = |event: &Delivery| event.aggregate_seq.is_some() && event.aggregate_type == aggregate_type;
         let sortable: Vec<bool> = queue.events.iter().map(is_sortable).collect();
         let (mut numbered, others): (Vec<_>, Vec<_>) = queue.events.drain(..).partition(is_sortable);
@@ -117,6 +118,7 @@ impl KeyQueues {
 
             self.waiting.pop_first();
             self.release(key, Vec::new(), None);
+            // `release` has cleared the flag, but the retry must still run outside a batch.
             if let Some(queue) = self.queues.get_mut(&key) {
                 queue.failed = true;
             }
@@ -136,6 +138,7 @@ impl KeyQueues {
             });
         }
 
+        // A busy key stays even without events. Otherwise a new event could reach a second worker while the first holds it.
         self.queues.retain(|_, queue| queue.busy || !queue.events.is_empty());
         self.ready.retain(|key| self.queues.contains_key(key));
     }

@@ -301,6 +301,7 @@ impl Consumer {
         handler: impl Handler,
         stop: impl Future<Output = ()>,
     ) -> Result<(), RunError> {
+        // The application's own connections may carry a leaked transaction, so only the options of its pool are used.
         let pool = session::dedicated_pool(&pool, DEAD_LETTER_CONNECTIONS);
         dead_letters::check_inbox(&pool, &self.inbox).await?;
 
@@ -314,6 +315,7 @@ impl Consumer {
             workers.spawn(async move { worker.run().await });
         }
 
+        // This task applies the dead letters that an operator retries. A `JoinSet` aborts it if this future is dropped.
         let mut poller = tokio::task::JoinSet::new();
         let poll_worker = worker.clone();
         poller.spawn(async move { poll_worker.poll_dead_letters().await });
@@ -334,6 +336,7 @@ impl Consumer {
             workers.shutdown().await;
         }
 
+        // Dropping the group also stops its reader thread, but only `leave` waits for the last commit of the offsets.
         match failure {
             Some(failure) => Err(failure.into()),
             None => {

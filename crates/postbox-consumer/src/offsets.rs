@@ -33,7 +33,7 @@ impl Offsets {
         }
 
         let progress = self.partitions.get_mut(partition).expect("the entry was just inserted");
-        progress.next = event.offset + 1; // may move backwards
+        progress.next = event.offset + 1; // moves backwards if the partition is read again or was truncated
         progress.pending.insert((event.offset, event.id))
     }
 

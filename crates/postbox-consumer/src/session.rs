@@ -35,6 +35,7 @@ const UNKNOWN_PREPARED_STATEMENT: &str = "26000";
 const DUPLICATE_PREPARED_STATEMENT: &str = "42P05";
 
 /// Returns the SQL that begins a transaction. It uses `SET LOCAL`, because a pooler may share the session.
+/// The timeout is clamped, because 0 would disable it, and PostgreSQL accepts only a 32-bit number.
 pub(crate) fn begin(effect_timeout: Duration) -> String {
     format!("BEGIN; SET LOCAL statement_timeout = {}", effect_timeout.as_millis().clamp(1, 1_000_000_000))
 }
@@ -54,6 +55,7 @@ impl Session {
     /// Opens a session on a new connection, with the options of `pool`.
     pub async fn open(pool: &PgPool, inbox: &Inbox, effect_timeout: Duration) -> Result<Session, sqlx::Error> {
         let mut tx = dedicated_pool(pool, 1).begin().await?;
+        // This ends the transaction on the server, while sqlx still considers it open.
         tx.execute("COMMIT").await?;
 
         let (name, prepare) = inbox.prepare_statement();
@@ -91,7 +93,7 @@ impl Session {
         self.tx.execute(AssertSqlSafe(format!("{}; SET LOCAL lock_timeout = '100ms'", self.begin))).await.map(drop)
     }
 
-    /// Begins a transaction and accepts the event. For a duplicate, rolls back and returns `false`.
+    /// Begins a transaction and records the event's id in the inbox. For a duplicate, rolls back and returns `false`.
     pub async fn accept(&mut self, event_id: EventId) -> Result<bool, Error> {
         let is_new = if self.slow_path_events > 0 {
             self.slow_path_events -= 1;
@@ -102,6 +104,7 @@ impl Session {
         };
 
         if is_new {
+            // For about one id in a thousand, this deletes some expired inbox rows. The event's own row stays.
             self.inbox.expire(&mut self.tx, event_id).await?;
         } else {
             self.slow_path_events = SLOW_PATH_EVENTS;
@@ -112,6 +115,7 @@ impl Session {
 
     /// The fast path: one round trip. PostgreSQL logs a duplicate as a unique violation.
     async fn begin_and_accept(&mut self, event_id: EventId) -> Result<bool, sqlx::Error> {
+        // Several statements in one query cannot have parameters. The id is a UUID, so it needs no escaping.
         let begin = format!("{}; {} ('{event_id}')", self.begin, self.execute);
         let mut accepted = self.tx.execute(AssertSqlSafe(&*begin)).await;
         if accepted.as_ref().is_err_and(|error| has_sqlstate(error, UNKNOWN_PREPARED_STATEMENT)) {
@@ -120,6 +124,7 @@ impl Session {
             accepted = self.tx.execute(AssertSqlSafe(prepare)).await;
         }
 
+        // This path bypasses `Inbox::accept`, so it updates the inbox's counters itself.
         match accepted {
             Err(error) if has_sqlstate(&error, UNIQUE_VIOLATION) => {
                 self.inbox.count(InOrder::Duplicate, 1);

@@ -215,6 +215,8 @@ impl<H: Handler> Worker<H> {
             return Disposition::Outage;
         }
 
+        // The error looked like an outage, but the test write succeeded. A handler that always breaks its connection must
+        // eventually use up its attempts.
         if kind == ErrorKind::Outage && event.disconnects < DISCONNECTS_MAX {
             event.disconnects += 1; // the cause may have been a brief outage
             return Disposition::RetryAt(Instant::now() + jitter(OUTAGE_BACKOFF));
@@ -237,6 +239,7 @@ impl<H: Handler> Worker<H> {
 
         event.attempts += 1;
         add(&self.consumer.counts.retries, 1);
+        // `Rejected` means that the handler returned `Reject`, which asks for a dead letter at once.
         let may_retry = kind != ErrorKind::Rejected && event.attempts < self.consumer.attempts_max;
         if may_retry {
             tracing::warn!(event_id = %event.id, attempts = event.attempts, %error, "event failed, will retry");
@@ -304,6 +307,7 @@ impl<H: Handler> Worker<H> {
                 Err(error) if ErrorKind::of(&error) == ErrorKind::Outage && is_reused => is_reused = false,
                 Err(error) if ErrorKind::of(&error) == ErrorKind::Conflict && may_retry_conflict => {
                     conflicts += 1;
+                    // The ceiling doubles from 2 ms to 128 ms.
                     tokio::time::sleep(jitter(Duration::from_millis(1 << conflicts.min(7)))).await;
                 }
                 Err(error) => return Err(error),
@@ -313,6 +317,7 @@ impl<H: Handler> Worker<H> {
 
     /// Makes one attempt. A handler that panics or times out produces an error, and the worker survives.
     async fn attempt(&self, cached: &mut CachedSession, events: &[&Delivery]) -> Result<Outcome, Error> {
+        // A session that was idle for long is replaced, because the network may have dropped it silently.
         let mut session = match cached.take() {
             Some(session) if session.is_fresh() => session,
             stale => {
@@ -356,8 +361,10 @@ impl<H: Handler> Worker<H> {
 
     /// Records the events in the inbox, runs the handler and commits.
     async fn transaction(&self, session: &mut Session, events: &[&Delivery]) -> Result<Outcome, Error> {
+        // `numbered` is the policy for sequence gaps, or `None` if the consumer does not check sequence numbers.
         let outcome = match (self.consumer.numbered, events) {
             (None, [event]) => {
+                // `accept` also begins the transaction, usually in the same round trip, and rolls it back for a duplicate.
                 if !session.accept(event.id).await? {
                     return Ok(Outcome { applied: 0, duplicates: 1 });
                 }
@@ -365,6 +372,7 @@ impl<H: Handler> Worker<H> {
                 Outcome { applied: 1, duplicates: 0 }
             }
             _ => {
+                // Batches can deadlock, so `begin_batch` sets a short lock timeout.
                 match events {
                     [_] => session.begin().await?,
                     _ => session.begin_batch().await?,
@@ -387,6 +395,7 @@ impl<H: Handler> Worker<H> {
             None => {
                 let ids: Vec<EventId> = events.iter().map(|event| event.id).collect();
                 let mut fresh: HashSet<EventId> = inbox.accept_all(&mut *tx, &ids).await?.into_iter().collect();
+                // Removing each id lets only the first copy through if the batch has an event twice.
                 events.iter().copied().filter(|event| fresh.remove(&event.id)).collect()
             }
         };
@@ -433,9 +442,13 @@ impl<H: Handler> Worker<H> {
                             outcome.applied += before.len() as u64;
                         }
 
+                        // The handler stores the aggregate's current state, and returns that state's sequence number. The
+                        // event is then checked again, against that number.
                         let seq = self.handler.fetch(tx, event).await?;
                         let is_newer = inbox.accept_newer(&mut *tx, aggregate, seq).await?;
                         verdict = accept(tx).await?;
+                        // Another transaction has closed the gap meanwhile, so the fetched state may have overwritten a
+                        // newer one. `StaleFetch` counts as a conflict, which is rolled back and retried.
                         if !is_newer && verdict != InOrder::Gap {
                             return Err(StaleFetch.into());
                         }

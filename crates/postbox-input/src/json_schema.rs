@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 /// Why a schema cannot be loaded or compiled.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
 
-/// What `evaluation_path` starts with in every validation error.
+/// What `evaluation_path` starts with in every validation error, because `compile` puts the schema behind a reference.
 pub const PATH_PREFIX: &str = "/$ref";
 
 /// `load` reads the schema at `uri`, and those that it refers to. `default` is the draft of a schema that names none.
@@ -20,6 +20,8 @@ pub fn compile(
     load: impl Fn(&str) -> Result<Value, Error> + Send + Sync + 'static,
 ) -> Result<Validator, Error> {
     let root = load(uri)?;
+    // `PatternSyntax::Engine` accepts the syntax of fancy-regex instead of JavaScript's. The keyword `pattern` is
+    // replaced so that `\d` and `\w` keep JavaScript's meaning all the same.
     let mut options = jsonschema::options()
         .with_retriever(Loader(load))
         .with_pattern_options(PatternOptions::fancy_regex().syntax(PatternSyntax::Engine))
@@ -32,7 +34,7 @@ pub fn compile(
         options = options.with_draft(default);
     }
 
-    // The content keywords only describe a string.
+    // `contentMediaType` and `contentEncoding` only describe a string, so they must not reject a payload.
     options = options.without_content_media_type_support("application/json");
     for encoding in ["base16", "base32", "base32hex", "base64", "base64url"] {
         options = options.without_content_encoding_support(encoding);
@@ -66,11 +68,12 @@ impl<'i> Keyword<'i> for Pattern {
     }
 
     fn is_valid(&self, instance: &'i Value) -> bool {
+        // A pattern applies only to strings. A match that exceeds the backtracking limit counts as a mismatch.
         instance.as_str().is_none_or(|text| self.0.is_match(text).unwrap_or(false))
     }
 }
 
-/// Replaces the escapes that mean something else in JavaScript.
+/// Gives escapes their meaning in JavaScript, which JSON Schema prescribes. In Rust, `\d` and `\w` also match beyond ASCII.
 fn with_ascii_classes(pattern: &str) -> String {
     let mut translated = String::new();
     let mut characters = pattern.chars();
@@ -82,6 +85,7 @@ fn with_ascii_classes(pattern: &str) -> String {
             Some('D') => translated.push_str("[^0-9]"),
             Some('w') => translated.push_str("[A-Za-z0-9_]"),
             Some('W') => translated.push_str("[^A-Za-z0-9_]"),
+            // `\cJ` is Ctrl-J, whose code is that of the letter modulo 32.
             Some('c') => translated.extend(characters.next().and_then(|letter| char::from_u32(u32::from(letter) % 32))),
             Some(other) => translated.extend(['\\', other]),
             None => translated.push(character),
@@ -103,11 +107,14 @@ mod tests {
         for (schema, valid, invalid) in [
             (json!({"pattern": "(?i)^eur$"}), "EUR", "USD"),
             (json!({"pattern": r"\A[[:alpha:]]\pL\z"}), "aü", "1ü"),
+            // `\d` must not match an Arabic-Indic digit.
             (json!({"pattern": r"^[\d-]+[^]]$"}), "1-2x", "٣x"),
             (json!({"pattern": "^(?!test)"}), "live", "test"),
             (json!({"format": "uuid"}), "0193a1b2-0000-7000-8000-000000000001", "7"),
             (json!({"contentEncoding": "base32", "maxLength": 1}), "?", "??"),
+            // A local reference must still resolve if `$id` differs from the URI of the file.
             (json!({"$id": "urn:a:b", "allOf": [{"$ref": "#/$defs/a"}], "$defs": {"a": {"const": "a"}}}), "a", "b"),
+            // The schema's own draft wins. In 2020-12, `format` is only an annotation, so "a" need not be a UUID.
             (
                 json!({"$schema": "https://json-schema.org/draft/2020-12/schema", "format": "uuid", "const": "a"}),
                 "a",

@@ -12,9 +12,10 @@ pub enum Product {
 #[derive(Clone, Copy)]
 pub struct SplitUrl<'a> {
     pub product: Product,
-    /// Whether the URL starts with `jdbc:`.
+    /// Whether the URL starts with `jdbc:`, which changes the meaning of some PostgreSQL parameters.
     pub is_jdbc: bool,
-    /// Whether the scheme names a driver, as SQLAlchemy's `sqlite+aiosqlite:` does.
+    /// Whether the scheme names a driver, as SQLAlchemy's `sqlite+aiosqlite:` does. An SQLite path then starts after three
+    /// slashes instead of two.
     pub has_driver: bool,
     /// The text after the scheme's colon.
     pub rest: &'a str,

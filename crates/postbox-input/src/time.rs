@@ -31,6 +31,7 @@ pub fn parse(text: &str, zone: &TimeZone) -> Result<Time, InputError> {
 
     // ISO 8601 has no space before the offset, but git and many logs print one.
     let joined = trimmed.replace(" +", "+").replace(" -", "-");
+    // The first parser needs an offset or `Z`. The second accepts a zone in brackets, such as `[Europe/Berlin]`.
     let exact = joined.parse().ok().or_else(|| Some(joined.parse::<ZonedDateTime>().ok()?.timestamp()));
     let in_utc = || TimeZone::UTC.to_timestamp(trimmed.strip_suffix("UTC")?.trim_end().parse().ok()?).ok();
     if let Some(at) = exact.or_else(in_utc) {

@@ -6,7 +6,7 @@
 use crate::InputError;
 use std::time::Duration;
 
-/// Each unit's factor and names, largest first. Output uses the first name.
+/// Each unit's size in milliseconds or bytes, and its names, largest first. Output uses the first name.
 type Units = [(u64, &'static [&'static str])];
 
 const DURATIONS: &Units = &[
@@ -43,6 +43,7 @@ pub fn duration(text: &str) -> Result<Duration, InputError> {
     let has_capital_m = words(&plain).any(|unit| unit == "M");
     let is_calendar_unit = |unit: &str| CALENDAR.contains(&&*unit.to_ascii_lowercase());
 
+    // This comes first, because `sum` ignores case and would read `M` as minutes.
     if has_capital_m {
         error("is ambiguous: M could mean months or minutes", "write minutes as \"3m\" and months in days, as \"90d\"")
     } else if let Some(millis) = sum(&plain, DURATIONS) {
@@ -54,7 +55,7 @@ pub fn duration(text: &str) -> Result<Duration, InputError> {
     }
 }
 
-/// Rewrites `P1DT5M` as `1D 5m`.
+/// Rewrites `P1DT5M` as `1D 5m`. An `M` before the `T` means months, so it stays in upper case, which `duration` refuses.
 fn from_iso_8601(text: &str) -> Option<String> {
     let rest = text.strip_prefix('P')?;
     let (date, time) = rest.split_once('T').unwrap_or((rest, ""));

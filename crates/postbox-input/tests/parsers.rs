@@ -34,6 +34,7 @@ fn durations() {
         assert!(duration(text).unwrap_err().problem.ends_with("is not a duration"), "{text}");
     }
 
+    // `M` could mean months or minutes, and months and years vary in length.
     for text in ["3M", "1h 3M", "P1M", "3 months", "1y", "P1Y"] {
         assert!(duration(text).unwrap_err().problem.contains("is ambiguous"), "{text}");
     }
@@ -42,7 +43,7 @@ fn durations() {
     assert_eq!(shown, ["0ms", "90500ms", "5m", "7d"]);
 }
 
-/// Accepts the usual spellings of a size.
+/// Accepts the usual spellings of a size. All units are powers of 1024, so `MB` equals `MiB`.
 #[test]
 fn sizes() {
     for text in ["16MB", "16MiB", "16 mb", "16Mi", "16m", "15MB1024KB", "0.015625GB", "16777216", "16_777_216"] {
@@ -71,6 +72,7 @@ fn times() {
         assert_eq!((&*time.at.to_string(), time.assumed_zone.as_deref()), (at, zone), "{text}");
     }
 
+    // Daylight saving time repeats the first time in Berlin, and skips the second.
     for (text, problem) in [
         ("2026-10-25 02:30", "is ambiguous"),
         ("2026-03-29 02:30", "is ambiguous"),
@@ -85,6 +87,7 @@ fn times() {
 
 #[test]
 fn damaged_text_is_refused() {
+    // Latin-1, UTF-16 with an odd number of bytes, and UTF-16 with half of a surrogate pair.
     for bytes in [&b"caf\xE9"[..], b"\xFF\xFEa\0b", b"\xFE\xFF\xD8\0"] {
         assert!(text::decode(bytes.to_vec()).is_err(), "{bytes:?}");
     }
@@ -95,6 +98,7 @@ proptest! {
 
     #[test]
     fn shown_values_parse_back(number in 0..1_000_000_u64, scale in 0..20_u32) {
+        // Factors of 2, 3 and 10 give exact multiples of the larger units, which random numbers rarely are.
         let value = (number * 3_u64.pow(scale % 4) * 10_u64.pow(scale % 6)) << scale;
         prop_assert_eq!(duration(&show_duration(Duration::from_millis(value))), Ok(Duration::from_millis(value)));
         prop_assert_eq!(size(&show_size(value as usize)), Ok(value as usize));
@@ -134,6 +138,7 @@ proptest! {
     #[test]
     fn a_name_is_found_in_any_style(name in "[a-z]{1,6}(_[a-z0-9]{1,6}){0,2}") {
         for typed in [name.to_uppercase(), name.replace('_', "-"), name.replace('_', "")] {
+            // "0" is another choice, which no generated name can match.
             prop_assert_eq!(choice::find(&typed, &["0", &name]), Some(&*name));
         }
     }

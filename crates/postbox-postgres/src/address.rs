@@ -37,6 +37,7 @@ impl Address {
             target.config.password(password);
         }
 
+        // The role only sets the default `application_name`. The PostgreSQL sink uses these connections.
         let session = connect_target(target, Role::Sink).await?;
         Ok(Connection(session))
     }

@@ -54,6 +54,7 @@ impl ConnInfo {
             info.set(name, percent_decode_str(value).collect());
         }
 
+        // JDBC decodes a plus sign as a space, but libpq keeps it.
         let query = if is_jdbc { &query.replace('+', " ") } else { query };
         for pair in query.split_terminator('&') {
             let (name, value) = pair.split_once('=')?;
@@ -194,6 +195,7 @@ mod tests {
 
         #[test]
         fn parsing_any_text_is_stable(text in r"(postgres://|jdbc:postgresql:)?([@:/?&='\\ é,\[\]]|host|%41|1){0,12}") {
+            // `keywords` quotes only values, so a random name such as `a=b` need not survive the round trip.
             if let Some(info) = ConnInfo::parse(&text).filter(|info| info.names().iter().all(|name| name == "host")) {
                 prop_assert_eq!(ConnInfo::parse(&info.keywords()).unwrap().keywords(), info.keywords());
             }

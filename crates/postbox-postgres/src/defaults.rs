@@ -34,12 +34,14 @@ const VARIABLES: [(&str, &str); 19] = [
 pub(crate) fn apply(info: &mut ConnInfo) -> Result<(), SourceError> {
     if let Some(service) = info.take("service").or_else(|| variable("PGSERVICE")) {
         let mut options = service_options(&service)?;
+        // A service may use other drivers' options, as a URL may. Only in a JDBC URL does `ssl=true` also verify the server.
         let is_jdbc = false;
         super::foreign::translate(&mut options, is_jdbc);
         info.set_defaults(options);
     }
 
     for (name, option) in VARIABLES {
+        // An empty value leaves the option unset.
         info.set_default(option, std::env::var_os(name).unwrap_or_default().into_encoded_bytes());
     }
     Ok(())

@@ -57,7 +57,7 @@ pub fn failed(action: &str, error: tokio_postgres::Error) -> SourceError {
     SourceError::new(kind, message).caused_by(error)
 }
 
-/// Like [`failed`], for an error response that `wire` received.
+/// Like [`failed`], for an error response that the `wire` module has read from the socket without the driver.
 pub fn server_error(action: &str, code: &str, message: &str) -> SourceError {
     let (kind, message) = classify(action, &SqlState::from_code(code), message);
     SourceError::new(kind, message)
@@ -123,6 +123,7 @@ fn classify(action: &str, code: &SqlState, message: &str) -> (SourceErrorKind, S
         c if is_pooler_login_error(c, message) => {
             "check the user, the password and the database name, and that the pooler knows them"
         }
+        // A prepared statement is missing (26000) or already exists (42P05) when a pooler has switched the server session.
         c if *c == SqlState::INVALID_SQL_STATEMENT_NAME || *c == SqlState::DUPLICATE_PSTATEMENT => {
             return (SourceErrorKind::Refused, format!("{problem}; hint: {POOLER_HINT}"));
         }

@@ -23,11 +23,13 @@ pub(crate) enum ConnectFailure {
 
 impl ConnectFailure {
     pub(crate) fn of(error: &SourceError, target: &Target) -> ConnectFailure {
+        // An SQLSTATE proves that the server has answered, even if the error is temporary and therefore `Unavailable`.
         if error.kind != SourceErrorKind::Unavailable || sqlstate(error).is_some() {
             return ConnectFailure::Rejected;
         }
 
         let Some(driver) = &error.source else { return ConnectFailure::Unreachable };
+        // The password could not be obtained from its command or from RDS IAM, so a hint about the server would mislead.
         if driver.is::<LoginError>() {
             return ConnectFailure::Rejected;
         }

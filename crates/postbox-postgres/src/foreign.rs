@@ -10,7 +10,7 @@ use postbox_engine::SourceError;
 use postbox_input::choice::normalize;
 
 /// Options for pools, statement caches, the application's schema, and features that postbox never uses. The names are
-/// normalized.
+/// normalized: in lower case, and without `-`, `_` or spaces.
 const IGNORED: &str = "adaptivefetch applicationname assumeminserverversion asyncfallback autosave binaryparameters \
     binarytransfer charset clientencoding commandtimeout connectionlimit connmaxage currentschema defaultqueryexecmode \
     defaultrowfetchsize descriptioncachecapacity encoding fallbackapplicationname gssdelegation gsslib idletimeout \
@@ -20,7 +20,7 @@ const IGNORED: &str = "adaptivefetch applicationname assumeminserverversion asyn
     preparethreshold rewritebatchedinserts schema searchpath serverversion sockettimeout sslcompression sslsni \
     statementcachecapacity statementcachesize statementtimeout stringtype supa tcpkeepalive timezone uselibpqcompat";
 
-/// Other drivers' names, normalized, for libpq's options.
+/// Other drivers' names, normalized, for libpq's options. The first entry turns spellings such as `sslMode` into `sslmode`.
 const ALIASES: [(&str, &str); 7] = [
     ("sslmode", "sslmode"),
     ("username", "user"),
@@ -38,11 +38,13 @@ pub(crate) fn translate(info: &mut ConnInfo, is_jdbc: bool) {
 }
 
 fn rename_or_drop_options(info: &mut ConnInfo) {
+    // libpq's `application_name` is kept. Normalized, it would match JDBC's `ApplicationName`, which is ignored.
     for name in info.names().into_iter().filter(|name| name != "application_name") {
         let normalized = normalize(&name);
 
         if let Some((_, libpq_name)) = ALIASES.iter().find(|(alias, _)| *alias == normalized) {
             if let Some(value) = info.take_bytes(&name) {
+                // If the URL also has the option under libpq's name, that value wins.
                 info.set_default(libpq_name, value);
             }
         } else if IGNORED.split(' ').any(|ignored| ignored == normalized) {
@@ -59,6 +61,7 @@ fn translate_tls_switches(info: &mut ConnInfo, is_jdbc: bool) {
         _ => accept,
     });
     let ssl = info.take("ssl").map(|ssl| match &*normalize(&ssl) {
+        // In JDBC, `ssl=true` also verifies the certificate and the host name.
         "true" | "1" if is_jdbc => "verify-full".to_owned(),
         "true" | "1" => "require".to_owned(),
         "false" | "0" => "disable".to_owned(),

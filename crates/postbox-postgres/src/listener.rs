@@ -89,6 +89,7 @@ impl Drop for Listener {
     }
 }
 
+/// The reference is weak, because this task would otherwise keep alive the listener whose `drop` aborts it.
 async fn listen_loop(listener: Weak<Listener>, shared: Arc<SharedSession>, url: String, channel: String) {
     let set_listening = |listening: bool| {
         if let Some(listener) = listener.upgrade() {
@@ -135,6 +136,7 @@ async fn start_listening(
 
 /// Whether the outbox's trigger would send notifications for a writer with this session's settings.
 pub async fn writers_notify(session: &Session) -> Result<bool, SourceError> {
+    // The setting `postbox.wake` overrides the default. After a reset, PostgreSQL reports it as empty instead of null.
     let sql = "SELECT coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', \
         current_setting('max_prepared_transactions') = '0')";
     let action = "check whether writers send notifications";

@@ -25,6 +25,7 @@ fn find(text: &str, key: Key<'_>) -> Option<String> {
     let matching = |mut line: &str| {
         for wanted in key {
             let (value, rest) = field(line);
+            // The wildcard is looked for in the raw line, because an escaped `\*` matches only an asterisk.
             line = rest.filter(|_| line.starts_with("*:") || value == wanted)?;
         }
         Some(field(line).0)

@@ -7,7 +7,7 @@
 //! must not use a plain `SET`, `LISTEN`, a session's advisory locks or temporary tables. Statements that follow a
 //! `COMMIT` in the same request run without the settings.
 //!
-//! No probe can prove session mode, so the layer also keeps the settings local there, until `Session::claim`.
+//! No probe can prove session mode, so settings are per transaction there too, until `Session::claim` makes them last.
 
 mod rewrite;
 mod scope;
@@ -23,10 +23,12 @@ use postbox_engine::SourceError;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, PoisonError};
 
-/// Rounds of the probe. Even a pool that picks one of only two sessions at random passes once in 2^48 probes.
+/// The rounds of `keeps_backend`, with three queries each. A pool that picks one of only two sessions at random is mistaken
+/// for session mode once in 2^48 probes.
 const PROBE_ROUNDS: usize = 16;
 
-/// Further logins of a relay's first probe. With three pooler processes, they miss once in 17,000 probes.
+/// The logins of `is_shared_with_new_logins`. With three pooler processes, all of them miss the process of the probed
+/// connection once in 17,000 probes.
 const PROBE_LOGINS: usize = 24;
 
 /// Selects a text that identifies the server session.
@@ -53,6 +55,7 @@ pub(crate) async fn is_transaction_mode(session: &Session, url: &str, backend: &
         _ => None,
     };
 
+    // A role that would be refused always probes again, so that it can connect once the pooler is in session mode.
     if unsupported.is_none() && pooled_urls().contains(url) {
         return Ok(true);
     }
@@ -112,6 +115,7 @@ async fn is_shared_with_new_logins(session: &Session, url: &str, own: &str) -> R
 /// connection. On failure, the session's settings are reset, because other clients will use that server session next.
 pub async fn require_own_backend(session: &Session, current_pid: i32, other_pid: i32) -> Result<(), SourceError> {
     let has_own_backend = current_pid == session.backend_pid && current_pid != other_pid;
+    // A connection that is known to be in transaction mode does not rely on its server session.
     if has_own_backend || session.is_pooled() {
         return Ok(());
     }

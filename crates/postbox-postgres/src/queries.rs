@@ -37,8 +37,9 @@ impl Session {
         }
     }
 
-    /// The values with their SQL types, which an unnamed statement needs. Returns `None` if the server must infer them,
-    /// because only admin queries keep to the types that are listed here.
+    /// The values with their SQL types, which a statement needs to run in one round trip. Only admin queries keep to
+    /// the types that are listed here. For values on other sessions this returns `None`, so that the server infers
+    /// their types.
     fn typed<'a>(&self, values: Parameters<'a>) -> Option<Vec<(&'a (dyn ToSql + Sync), Type)>> {
         const TYPES: [Type; 13] = [
             Type::TEXT,
@@ -55,7 +56,8 @@ impl Session {
             Type::BOOL_ARRAY,
             Type::BYTEA_ARRAY,
         ];
-        // The driver reports a value of any other type, because such a value does not convert to TEXT either.
+        // `ToSql` does not name a value's type, so this takes the first type in which the value can be encoded. If
+        // there is none, TEXT makes the driver fail the statement with its own conversion error.
         let type_of = |value: &dyn ToSql| {
             TYPES
                 .into_iter()

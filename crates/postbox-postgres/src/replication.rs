@@ -59,6 +59,8 @@ impl Replication {
         command: &[u8],
         confirmed: watch::Receiver<u64>,
     ) -> Result<Replication, SourceError> {
+        // `SQL_ASCII` turns off the server's conversion. Otherwise, one byte without a Unicode equivalent would end the
+        // replication, at the same row each time.
         with_timeout(STATEMENT_TIMEOUT, ACTION, session.set(&["client_encoding = SQL_ASCII"])).await?;
         let (reader, mut writer) = tokio::io::split(session.into_stream().await?);
         let mut replication = Replication { reader, buffer: BytesMut::new(), reporter: JoinSet::new() };
@@ -94,6 +96,7 @@ impl Replication {
     /// Waits for more bytes. Cancel-safe. TCP keepalives and the status reports detect a dead server.
     pub async fn fill(&mut self) -> Result<(), SourceError> {
         let missing = self.length().unwrap_or_default().saturating_sub(self.buffer.len());
+        // `try_reclaim` does not allocate, so it succeeds only if the buffer has already grown to this size.
         if self.buffer.is_empty() && self.buffer.try_reclaim(4 * READ_BYTES) {
             self.buffer = BytesMut::new(); // frees the space of a large message
         }
@@ -132,6 +135,7 @@ impl Replication {
     /// The length of the next message including its header, or `None` if the header is incomplete.
     fn length(&self) -> Option<usize> {
         let mut length = self.buffer.get(1..HEADER_BYTES)?;
+        // The length field excludes the tag. The minimum keeps a corrupt length from making `frame` advance past the end.
         Some(HEADER_BYTES.max(1 + length.get_u32() as usize))
     }
 
@@ -171,6 +175,7 @@ async fn report(mut writer: WriteHalf<Stream>, mut confirmed: watch::Receiver<u6
             return;
         }
 
+        // A new position or the end of the interval causes the next update. The inner error means that the sender is gone.
         if let Ok(Err(_)) = timeout(STATUS_INTERVAL, confirmed.changed()).await {
             return;
         }
@@ -230,6 +235,7 @@ mod tests {
         #[test]
         fn messages_arrive_whole_before_any_damage(
             bodies in vec(vec(any::<u8>(), 0..30), 0..5),
+            // The damage consists of tags and bytes of lengths. It is too short for a data message, which needs 30 bytes.
             damage in vec(prop::sample::select(&b"dwkEN\0\0\0\0\x05\xff"[..]), 0..20),
             chunk_size in 1..50_usize,
         ) {

@@ -100,14 +100,16 @@ pub struct Session {
     /// Whether the database's encoding is SQL_ASCII, which stores arbitrary bytes.
     is_sql_ascii: bool,
     pub role: Role,
-    /// Present behind a pooler in any mode.
+    /// The settings that each transaction repeats behind a pooler. Present in any mode, because no probe can prove that the
+    /// pooler is in session mode.
     pooled: Option<Arc<Scope>>,
     /// Changes with each notification, and closes with the connection.
     pub(crate) notifications: watch::Receiver<()>,
 }
 
 impl Session {
-    /// Whether the connection leads to a pooler in transaction mode. `pooler` says what callers must then avoid.
+    /// Whether the connection leads to a pooler in transaction mode. Callers must then avoid a plain `SET`, `LISTEN`, a
+    /// session's advisory locks and temporary tables.
     pub fn is_pooled(&self) -> bool {
         self.pooled.as_ref().is_some_and(|scope| scope.is_transaction_mode)
     }
@@ -128,6 +130,7 @@ impl Session {
         };
 
         if scope.is_claimed() {
+            // The settings are in the server session by now, so claiming again applies the new ones there.
             scope.set(settings);
             return self.claim().await;
         }
@@ -198,6 +201,7 @@ impl std::ops::Deref for Session {
 pub async fn connect(url: &str, role: Role) -> Result<Session, SourceError> {
     let mut session = connect_target(Target::parse(url)?, role).await?;
     let backend = require_supported(&session).await?;
+    // The text has the form `PID of SERVER_START_TIME`.
     let backend_pid = backend.split(' ').next().and_then(|pid| pid.parse::<i32>().ok());
     let backend_pid = backend_pid.ok_or_else(|| unavailable("PostgreSQL: pg_backend_pid() did not return a number"))?;
 
@@ -205,7 +209,7 @@ pub async fn connect(url: &str, role: Role) -> Result<Session, SourceError> {
     let is_direct = backend_pid == session.backend_pid;
     let is_pooled = !is_direct && Box::pin(is_transaction_mode(&session, url, &backend)).await?;
 
-    // No application shares a replication session.
+    // The layer keeps settings from leaking to the pooler's other clients. No application shares a replication session.
     if !is_direct && role != Role::Replication {
         let scope = Arc::new(Scope::pin(&session, is_pooled).await?);
         session.stream.add_layer(|stream| Box::new(PooledStream::new(stream, scope.clone())));
@@ -240,6 +244,7 @@ pub(crate) async fn connect_target(mut target: Target, role: Role) -> Result<Ses
         config.connect_timeout(ADDRESS_TIMEOUT);
     }
     config.tcp_user_timeout(TCP_USER_TIMEOUT).keepalives(true);
+    // Four idle seconds and two probes, two seconds apart, give an idle connection the same limit.
     config.keepalives_idle(TCP_USER_TIMEOUT / 2).keepalives_interval(Duration::from_secs(2)).keepalives_retries(2);
 
     let tls = target.tls()?.map(MakeRustlsConnect::new);
@@ -311,6 +316,7 @@ async fn connect_to_any_host(
 
     let primary = || LAST_PRIMARY.lock().unwrap_or_else(PoisonError::into_inner);
     let wants_primary = target.config.get_target_session_attrs() == TargetSessionAttrs::ReadWrite;
+    // `action` names all the hosts, so it serves as the key of their list.
     let last_primary = primary().get(action).copied().filter(|_| wants_primary);
     let others = (0..hosts.len()).filter(|index| Some(*index) != last_primary);
 
@@ -492,6 +498,7 @@ async fn first_row(session: &Session, sql: &str) -> Result<SimpleQueryRow, Sourc
 
 /// Returns why a server with this `version()` string is unsupported, or `None` for PostgreSQL 14 and later.
 fn unsupported_reason(version: &str) -> Option<String> {
+    // These products speak PostgreSQL's protocol, and some also claim one of its versions. `-YB-` is YugabyteDB.
     const PROTOCOL_ONLY: [&str; 7] =
         ["CockroachDB", "-YB-", "Redshift", "Materialize", "Greenplum", "Spanner", "CrateDB"];
     let major_version = version.strip_prefix("PostgreSQL ").and_then(|rest| {

@@ -22,6 +22,8 @@ fn state_sessions() -> MutexGuard<'static, BTreeMap<String, Weak<Session>>> {
 /// Opens a connection on first use, and again after the connection is closed or discarded.
 pub struct SharedSession {
     role: Role,
+    /// Stays locked while connecting, so that concurrent callers get the same connection. The reference is weak, so that
+    /// only `pinned` and the current users keep the connection open.
     session: tokio::sync::Mutex<Weak<Session>>,
     /// Keeps the connection open between uses, because heartbeats continue without a lease. The retention connection is
     /// not pinned, so it closes when its work is done.

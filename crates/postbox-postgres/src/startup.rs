@@ -47,6 +47,8 @@ fn extend(packet: &[u8]) -> Option<Bytes> {
 
 impl AsyncWrite for ReplicationStartup {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        // The driver must be told the length of its own packet, not of the extended one. So the packet is only
+        // buffered here, and the next flush or write sends it.
         if self.unsent.is_none() {
             self.unsent = Some(extend(bytes).ok_or_else(|| io::Error::other("the startup packet is incomplete"))?);
             return Poll::Ready(Ok(bytes.len()));

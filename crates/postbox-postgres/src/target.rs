@@ -24,7 +24,8 @@ pub(crate) const DEFAULT_PORT: u16 = 5432;
 /// The connection settings, parsed from a URL or a key/value string.
 pub struct Target {
     pub config: Config,
-    /// Present if the password in `config` is only the handle of this login.
+    /// Present if passwords come from a command or from RDS IAM. The password in `config` is then only a random handle that
+    /// identifies this login.
     pub(crate) login: Option<Arc<Login>>,
     tls_mode: TlsMode,
     tls: TlsOptions,
@@ -37,12 +38,15 @@ impl Target {
     /// `Refused` if the URL is invalid or its password file cannot be read. The message never contains the password.
     pub fn parse(url: &str) -> Result<Target, SourceError> {
         let mut info = ConnInfo::parse(url).ok_or_else(invalid_url)?;
+        // As in libpq, omitted options come from the service file and the `PG*` environment variables.
         defaults::apply(&mut info)?;
         // libpq accepts some values that the driver does not know.
         foreign::reduce(&mut info)?;
 
         // The driver gets only the options that remain after these.
         let tls = TlsOptions::take_from(&mut info);
+        // `password_file` holds a single password, which overrides the URL's. `passfile` is libpq's table of passwords by
+        // host, which applies only if there is no other password.
         let password_file = info.take("password_file");
         let passfile = info.take("passfile").map(PathBuf::from).or_else(|| defaults::home_file(".pgpass"));
         let password = info.take_bytes("password");
@@ -59,6 +63,7 @@ impl Target {
             config.password(password);
         }
 
+        // `hostaddr` may be given without `host`, but `hosts` and `endpoints` need a host for each server.
         let addresses = config.get_hostaddrs().to_vec();
         if config.get_hosts().is_empty() {
             for address in &addresses {
@@ -77,6 +82,7 @@ impl Target {
         }
 
         let tls_mode = tls.mode(reach(&config))?;
+        // The driver only decides whether to encrypt. The settings from `Target::tls` decide what is verified.
         config.ssl_mode(if tls_mode == TlsMode::Plain { SslMode::Disable } else { SslMode::Require });
         Ok(Target { config, login, tls_mode, tls, passfile, has_default_host })
     }
@@ -100,6 +106,7 @@ impl Target {
 
         let find = |host: &str| passfile::password(path, [host, &port, one.get_dbname().unwrap_or(&user), &user]);
         match one.get_hosts().first()? {
+            // libpq looks up an omitted host as localhost.
             Host::Tcp(_) if self.has_default_host => find("localhost"),
             Host::Tcp(name) => find(name),
             // libpq looks up its default socket folder as localhost, and that folder depends on how it was built.
@@ -233,6 +240,7 @@ fn copy_tcp_settings(from: &Config, to: &mut Config) {
     }
 }
 
+/// How far the traffic to the farthest host travels. By default, only traffic that leaves this machine is encrypted.
 fn reach(config: &Config) -> Reach {
     let hosts = config.get_hosts();
     let addresses = config.get_hostaddrs();
@@ -274,6 +282,7 @@ mod tests {
     fn tls_is_verified_in_full_unless_the_url_says_otherwise() {
         assert_eq!(tls_mode("postgres://u@db.example.org/shop"), TlsMode::VerifyFull);
         assert_eq!(tls_mode("host=db.example.org user=u sslmode=require"), TlsMode::Require);
+        // As in libpq, `sslrootcert` turns verification on.
         assert_eq!(tls_mode("postgres://u@db/shop?sslmode=require&sslrootcert=%2Fca.pem"), TlsMode::VerifyCa);
         assert_eq!(tls_mode("postgres://u@db/shop?sslmode=disable"), TlsMode::Plain);
         assert_eq!(tls_mode("postgres://u@127.0.0.1:5433/shop"), TlsMode::Plain);
@@ -287,6 +296,7 @@ mod tests {
 
     #[test]
     fn a_bad_url_is_explained_without_its_password() {
+        // The first three get the general hint, because the driver's error is quoted only for a URL with at most one @.
         for (url, expected) in [
             ("postgres://u:p@ss:/%word@h/d", "percent-encoded"),
             ("postgres://u:p@x?hunter2=1@h/d", "percent-encoded"),

@@ -60,6 +60,9 @@ impl TlsOptions {
     pub(crate) fn mode(&self, reach: Reach) -> Result<TlsMode, SourceError> {
         // As in libpq, `sslrootcert` turns verification on.
         let encrypted = if self.root.is_some() { TlsMode::VerifyCa } else { TlsMode::Require };
+
+        // `normalize` removes dashes, so `verify-full` arrives as `verifyfull`. Without a fallback, `allow` and
+        // `prefer` must decide in advance: they encrypt unless the traffic stays on this machine.
         let mode = match self.mode.as_deref().map(choice::normalize).as_deref() {
             None | Some("allow" | "prefer") if reach == Reach::Loopback => TlsMode::Plain,
             None | Some("verifyfull") => TlsMode::VerifyFull,
@@ -76,6 +79,7 @@ impl TlsOptions {
     /// Checks the files that the options name.
     pub(crate) fn check(&self) -> Result<(), SourceError> {
         if self.root.is_some() {
+            // Only the loading of the certificates can fail, so the value of `checks_name` does not matter.
             self.trust(false)?;
         }
         self.identity(&rustls::crypto::ring::default_provider()).map(drop)
@@ -85,6 +89,7 @@ impl TlsOptions {
     pub(crate) fn client_config(&self, mode: TlsMode) -> Result<ClientConfig, SourceError> {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let trust = if mode == TlsMode::Require { None } else { Some(self.trust(mode == TlsMode::VerifyFull)?) };
+        // Unlike rustls's verifier, this one can skip the host name or the whole chain, as the weaker modes require.
         let verifier = Verifier { algorithms: provider.signature_verification_algorithms, trust };
 
         let versions = if self.is_tls13_only { &[&rustls::version::TLS13][..] } else { rustls::DEFAULT_VERSIONS };
@@ -110,6 +115,8 @@ impl TlsOptions {
         };
 
         let mut roots = RootCertStore::empty();
+        // The verifier accepts a pinned or X.509 v1 certificate only through the user's own file, so those roots are
+        // kept apart.
         let mut own = Vec::new();
         if let Some(file) = file {
             own = certificates("sslrootcert", &file)?;

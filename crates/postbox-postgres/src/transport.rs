@@ -40,6 +40,7 @@ impl Connector {
     /// Pass `None` as `tls` for plain text. `config` is then adjusted so that the driver still calls this connector.
     pub(crate) fn new(tls: Option<MakeRustlsConnect>, config: &mut Config, is_replication: bool) -> Connector {
         if tls.is_none() {
+            // With direct negotiation, the driver sends no `SSLRequest`, so the server sees an ordinary plain connection.
             config.ssl_mode(SslMode::Require).ssl_negotiation(SslNegotiation::Direct);
         }
         Connector { tls, host: String::new(), is_replication, last_stream: Arc::default() }
@@ -79,6 +80,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Sync + Unpin + 'static> TlsConnect<S> fo
                     Box::new(tls.connect(stream).await?)
                 }
             };
+            // This layer adds `replication=database` to the startup packet, for which the driver has no option.
             let stream = if self.is_replication { Box::new(ReplicationStartup::new(stream)) } else { stream };
 
             let shared = SharedStream {
@@ -110,7 +112,7 @@ impl SharedStream {
         }
     }
 
-    /// Puts a layer between the driver and the stream.
+    /// Puts a layer between the driver and the stream, such as the one for a connection through a pooler.
     pub(crate) fn add_layer(&self, layer: impl FnOnce(Stream) -> Stream) {
         let mut stream = lock(&self.stream);
         let inner = std::mem::replace(&mut *stream, closed_stream());

@@ -5,6 +5,7 @@ use std::error::Error;
 use tokio_postgres::Row;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
+/// Quotes a string for SQL. Backslashes need no escape, because postbox's sessions set `standard_conforming_strings`.
 pub fn literal(text: &str) -> String {
     format!("'{}'", text.replace('\'', "''"))
 }

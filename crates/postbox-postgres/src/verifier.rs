@@ -72,7 +72,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let Some(trust) = &self.trust else { return Ok(ServerCertVerified::assertion()) };
 
-        // A parse error counts only in the checks that rustls makes.
+        // rustls cannot parse version 1, so its error is returned only if a check below needs the parsed certificate.
         let parsed = ParsedCertificate::try_from(server);
         let algorithms = self.algorithms.all;
         let trusted = trust.directly_trusted(server, now, algorithms);
@@ -101,6 +101,8 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
+        // rustls's own check would parse the certificate, and so refuse version 1. In TLS 1.2, a scheme can stand for
+        // several algorithms, because it does not name the ECDSA curve.
         let mut mapping = self.algorithms.mapping.iter();
         let algorithms = mapping.find(|(scheme, _)| *scheme == signed.scheme).map_or(&[][..], |(_, all)| all);
 

@@ -135,6 +135,7 @@ impl Wire {
     fn length(&self) -> Option<usize> {
         let head = self.buffer[self.unread.clone()].first_chunk::<HEADER_BYTES>()?;
         let length = u32::from_be_bytes([head[1], head[2], head[3], head[4]]);
+        // The length counts its own four bytes, but not the tag. An invalid smaller one is read as an empty body.
         Some(1 + (length as usize).max(HEADER_BYTES - 1))
     }
 
@@ -231,6 +232,7 @@ impl<'a> Iterator for Columns<'a> {
 
     fn next(&mut self) -> Option<Option<&'a [u8]>> {
         let (length, rest) = self.rest.split_first_chunk::<4>()?;
+        // A length of -1 means NULL.
         let Ok(length) = usize::try_from(i32::from_be_bytes(*length)) else {
             self.rest = rest;
             return Some(None);
@@ -281,6 +283,8 @@ mod tests {
     #[tokio::test]
     async fn fragmented_rows_are_reassembled() {
         let large = vec![7; 3 * BUFFER_BYTES];
+        // `filler` scales the cells. Tiny chunks split the headers, and get little data because each is a write of its
+        // own. The other two cases exceed the buffer.
         for (chunk_size, filler) in [(1, 10), (5, 10), (1000, 5_000), (usize::MAX, 5_000)] {
             let mut all = message(backend::BIND_COMPLETE_TAG, &[]);
             let cells: Vec<Vec<u8>> = (0..40).map(|n| vec![n; n as usize * filler / 10]).collect();
@@ -344,6 +348,7 @@ mod tests {
 
         #[test]
         fn malformed_messages_never_end_a_response(
+            // The tags are a row, an error, a notice, two completions and an unknown one. Only `Z` may end a response.
             messages in vec((select(&b"DDDENC2?"[..]), vec(prop_oneof![Just(0), Just(255), any::<u8>()], 0..12)), 0..5),
         ) {
             let response = messages.iter().flat_map(|(tag, body)| message(*tag, body)).collect();
@@ -366,6 +371,7 @@ mod tests {
         let (mut wire, server) = wire();
         let large = vec![7; 3 * BUFFER_BYTES];
         let small = row(&[Some(b"small")]);
+        // The first chunk is exactly the large row, with its header (5), column count (2) and column length (4).
         tokio::spawn(respond(server, [row(&[Some(&large)]), small.clone(), small].concat(), 3 * BUFFER_BYTES + 11));
 
         for _ in 0..3 {
@@ -383,6 +389,7 @@ mod tests {
             (refused, SourceErrorKind::Refused, refused_message),
             (Vec::new(), SourceErrorKind::Unavailable, "closed the connection"),
             (row(&[None])[..6].to_vec(), SourceErrorKind::Unavailable, "closed the connection"),
+            // An HTTP server's `TTP/` is read as a length of more than 1 GiB.
             (b"HTTP/1.1 400 Bad Request".to_vec(), SourceErrorKind::Unavailable, "invalid message length"),
             (message(b'?', b""), SourceErrorKind::Unavailable, "unexpected message type 63"),
         ] {

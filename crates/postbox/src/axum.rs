@@ -163,6 +163,7 @@ impl Receipts {
         let body = body.map_err(|error| Problem(StatusCode::PAYLOAD_TOO_LARGE, error.to_string()))?;
         let receipt = Receipt::new(&*self.operation, key.as_str(), request_hash(&parts, &body));
 
+        // The scope finds the request's tenant, and later checks whether the inner layers have changed it.
         let scope = Arc::new(KeyScope::new(self.clone(), key, parts.clone()));
         let mut receipt = receipt.tenant(&scope.tenant).patience(LOCK_TIMEOUT);
         if let Some(schema) = &self.schema {
@@ -171,6 +172,7 @@ impl Receipts {
 
         let tx = match self.begin(&receipt).await? {
             ControlFlow::Continue(tx) => tx,
+            // `for_caller` refuses a response that is bound to another caller.
             ControlFlow::Break(stored) => return StoredResponse::decode(&stored)?.for_caller(&scope)?.replay(),
         };
 
@@ -191,6 +193,7 @@ impl Receipts {
             .ok_or_else(|| internal("the handler still holds its Tx; hint: drop it before returning".into()))?;
 
         let mut stored = StoredResponse::of(&head, &body);
+        // If different callers may share this tenant's keys, a hash of the headers restricts the replay to this caller.
         if scope.must_bind_response() {
             stored = stored.bind(scope.caller());
         }
@@ -206,6 +209,7 @@ impl Receipts {
         let mut conflicts = 0;
 
         loop {
+            // Unlike `pool.begin()`, this leaves no open transaction in the pool if the client disconnects during `BEGIN`.
             let begun = crate::sqlx::begin_transaction(&self.pool, "BEGIN".into()).await;
             let mut tx = begun.map_err(|error| Problem(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
             match receipt.begin(&mut tx).await {
@@ -248,7 +252,8 @@ impl From<ReceiptError> for Problem {
         let status = match &error {
             ReceiptError::Running => StatusCode::CONFLICT,
             ReceiptError::Reused => StatusCode::UNPROCESSABLE_ENTITY,
-            // The handler has ended or aborted the transaction. A retry could repeat what it wrote afterwards.
+            // The handler has ended (PB007) or aborted (25P02) the transaction. A 503 would invite a retry, which could
+            // repeat what the handler wrote afterwards.
             ReceiptError::Database(error) if matches!(error.sqlstate(), Some("PB007" | "25P02")) => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
@@ -302,6 +307,7 @@ impl<S: Sync> FromRequestParts<S> for Tx {
     type Rejection = (StatusCode, &'static str);
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Tx, Self::Rejection> {
+        // Only here is the request visible after the inner layers. In strict mode, this fails if they have set the tenant.
         if let Some(scope) = parts.extensions.get::<Arc<KeyScope>>() {
             scope.check(parts).map_err(|message| (StatusCode::INTERNAL_SERVER_ERROR, message))?;
         }

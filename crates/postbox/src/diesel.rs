@@ -57,6 +57,7 @@ impl<'c, C: LoadConnection<Backend = Pg>> Tx<'c, C> {
 fn require_transaction(status: &TransactionManagerStatus) -> Result<(), DatabaseError> {
     match status.transaction_depth() {
         Ok(Some(_)) => Ok(()),
+        // The database was not asked, so the error has no SQLSTATE and an empty cause.
         Ok(None) => Err(DatabaseError::new(
             None,
             "this connection has no open transaction; hint: call postbox inside `connection.transaction(..)`",
@@ -77,7 +78,7 @@ pub fn now<F: Future>(call: F) -> F::Output {
     }
 }
 
-/// The first column of a row.
+/// The first column of a row. `Transaction::ask`, through which postbox runs its statements, returns only one text value.
 struct TextColumn(Option<String>);
 
 impl QueryableByName<Pg> for TextColumn {

@@ -122,6 +122,7 @@ impl Outbox {
             ("headers", Some(text(&event.headers_json()))),
             ("destination", event.destination.as_ref().map(text)),
             ("created_at_ms", Some(number(now.as_millis()))),
+            // The time is rounded up, so that the event is never due early.
             ("available_at_ms", available.map(|time| number(time.as_micros().div_ceil(1_000)))),
             ("expires_at", self.expire_after.map(|age| number(now.saturating_add(age).as_secs()))),
         ];
@@ -181,6 +182,7 @@ mod tests {
         let event = Event::new("order", "42", "order.placed");
         assert!(outbox.put(&event.clone().ordered().binary(vec![0; ITEM_BYTES_MAX - 1_000])).is_ok());
 
+        // This payload fits by itself, but not together with the item's other attributes.
         let large = outbox.put(&event.clone().binary(vec![0; ITEM_BYTES_MAX - 10]));
         assert!(matches!(large, Err(PutError::ItemTooLarge { .. })));
 

@@ -172,6 +172,7 @@ impl Event {
     /// [`EventError::Json`] if serialization fails, for example for NaN, or for a map whose keys cannot be written as
     /// strings.
     pub fn json(self, value: &(impl serde::Serialize + ?Sized)) -> Result<Event, EventError> {
+        // `Finite` refuses NaN and infinity, which serde_json would silently write as `null`.
         let text = serde_json::to_string(&Finite(value)).map_err(EventError::Json)?;
         Ok(self.json_text(text))
     }
@@ -299,7 +300,8 @@ impl Event {
         Ok(())
     }
 
-    /// The headers as a JSON object.
+    /// The headers as a JSON object. The feature `opentelemetry` adds the current trace as `traceparent`, unless
+    /// the caller has set that header.
     pub(crate) fn headers_json(&self) -> String {
         #[cfg(feature = "opentelemetry")]
         if !self.headers.contains_key("traceparent")
@@ -470,6 +472,7 @@ mod tests {
 
     #[test]
     fn json_is_checked_for_syntax_only() {
+        // The text is stored byte for byte, so values that a JSON library might round, reorder or refuse must pass.
         for text in [
             "9007199254740993",
             "1e400",

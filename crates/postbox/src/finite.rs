@@ -161,6 +161,7 @@ mod tests {
     }
 
     fn shapes(number: f32) -> [Shape; 8] {
+        // Raw JSON must pass through unchanged, even with a number that would overflow an `f64`.
         let raw = RawValue::from_string("[1e400, null]".into()).unwrap();
         let record = Record { raw, absent: None, number };
         let number = f64::from(number);

@@ -106,7 +106,9 @@ impl Inbox {
     /// expire old rows, so they also call [`Inbox::expire`].
     #[doc(hidden)]
     pub fn prepare_statement(&self) -> (String, String) {
+        // An `E'...'` literal means the same whatever `standard_conforming_strings` is set to.
         let consumer = self.consumer.replace('\\', r"\\").replace('\'', "''");
+        // The explicit `accepted_at` bypasses the column's default, which runs the expiry for one row in a thousand.
         let statement = format!(
             "INSERT INTO {}.inbox (consumer, event_id, accepted_at) VALUES (E'{consumer}', $1, now())",
             self.schema
@@ -124,6 +126,7 @@ impl Inbox {
     #[doc(hidden)]
     pub async fn expire(&self, tx: impl Transaction, event_id: EventId) -> Result<(), DatabaseError> {
         if event_id.as_u128().is_multiple_of(EVENTS_PER_EXPIRY) {
+            // `false` says that the call shares the caller's transaction, so it must not lock a partition to truncate it.
             self.query(tx, &format!("SELECT {}.inbox_expire(false)::text", self.schema), &[]).await?;
         }
         Ok(())
@@ -246,6 +249,7 @@ impl Inbox {
         self.counts.add(outcome, events as u64);
     }
 
+    /// Returns the statement's single value as text, or an empty string if there is no row, as for a duplicate in `accept`.
     async fn query(
         &self,
         tx: impl Transaction,

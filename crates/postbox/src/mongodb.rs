@@ -78,6 +78,8 @@ impl Outbox {
 
         let now = DateTime::now();
         let Availability { micros, is_relative } = event.availability()?;
+        // `micros` is a delay or a time since the Unix epoch, and is never negative. BSON has only milliseconds, so it is
+        // rounded up to keep the event from becoming due early.
         let start = if is_relative { now.timestamp_millis() } else { 0 };
         let available =
             micros.map(|micros| DateTime::from_millis(start + micros.unsigned_abs().div_ceil(1_000) as i64));
@@ -130,7 +132,7 @@ impl Inbox {
         require_transaction(session).await?;
 
         let inbox = self.database.collection::<Document>(&self.collection);
-        // The duplicate key of an insert would abort the transaction.
+        // This is an upsert because an insert's duplicate key error would abort the caller's transaction.
         let id = doc! { "_id": { "consumer": &self.consumer, "event_id": event_id.to_string() } };
         let upsert = inbox.update_one(id, doc! { "$setOnInsert": { "received_at": DateTime::now() } }).upsert(true);
         let result = upsert.session(session).await?;

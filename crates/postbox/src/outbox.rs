@@ -58,6 +58,8 @@ impl Outbox {
     pub fn new(schema: &str) -> Outbox {
         let schema = quote(schema);
         // Casting from text avoids the drivers' JSON and UUID features. Every parameter has an exact type.
+        // `$12` is the earliest delivery time in microseconds: from now if `$13` is true, or else from the Unix epoch. It is
+        // NULL for an event without a delay, and so is the sum.
         let sql = format!(
             "SELECT {schema}.publish($1, $2, $3, $4::text::json, $5, $6::text::jsonb, $7::text::uuid, $8, $9, $10, $11, \
              CASE WHEN $13 THEN clock_timestamp() ELSE timestamptz 'epoch' END + $12 * interval '1 microsecond', $14)::text"
@@ -124,6 +126,7 @@ impl Outbox {
         ];
 
         let published = tx.ask(&self.sql, &values).await;
+        // The last argument of `context` is the schema part that the error's hint tells the user to install or grant.
         published
             .map_err(|e| e.context(format_args!("cannot publish the event in schema {}", self.schema), "outbox"))?;
         Ok(event.id)

@@ -87,6 +87,7 @@ impl Receipt {
     pub async fn begin(&self, tx: impl Transaction) -> Result<Option<String>, ReceiptError> {
         // Without this argument, the function's default applies.
         let timeout_argument = if self.lock_timeout.is_some() { ", $5 * interval '1 millisecond'" } else { "" };
+        // `ask` returns one nullable text. NULL means a new request, so a missing response becomes the JSON text `null`.
         let sql = format!(
             "SELECT CASE WHEN replayed THEN coalesce(response::text, 'null') END \
              FROM {}.begin_request($1, $2, $3, $4{timeout_argument})",
@@ -118,6 +119,7 @@ impl Receipt {
         match error.sqlstate() {
             Some(KEY_REUSED) => ReceiptError::Reused,
             Some(LOCK_NOT_AVAILABLE) => ReceiptError::Running,
+            // If the table or function is missing, `context` adds the hint to run `postbox migrate requests`.
             _ => ReceiptError::Database(error.context(
                 format_args!("cannot record request {} in schema {}", self.operation, self.schema),
                 "requests",

@@ -13,7 +13,8 @@ use crate::{DatabaseError, Event, EventId, PAYLOAD_BYTES_MAX, PublishError};
 use ::rusqlite::{Connection, Savepoint, Transaction, params};
 use std::ops::Deref;
 
-/// The timestamps that the outbox accepts, in milliseconds since the Unix epoch: the years 2001 to 5138.
+/// The timestamps that the outbox accepts, in milliseconds since the Unix epoch: the years 2001 to 5138. The table checks
+/// this range to catch a time in another unit.
 const MS_MIN: i64 = 1_000_000_000_000;
 const MS_MAX: i64 = 99_999_999_999_999;
 
@@ -128,6 +129,8 @@ impl Outbox {
         aggregate_type: &str,
         aggregate_id: &str,
     ) -> Result<i64, DatabaseError> {
+        // `drawn` is the last allocated number, and `published` is the greatest that an event has used. The latter is
+        // ahead if a writer has chosen a number itself.
         let sql = format!(
             "INSERT INTO {} (aggregate_type, aggregate_id, drawn)
              VALUES (?1, ?2, 1)
@@ -265,6 +268,7 @@ mod tests {
         ];
         assert_eq!(rows, expected.join(";"));
 
+        // `hex` prints NULL and an empty blob alike, so only the types tell an empty payload from a tombstone.
         let kinds = "SELECT group_concat(typeof(payload) || typeof(payload_binary)) FROM postbox_outbox";
         let kinds: String = db.query_row(kinds, [], |row| row.get(0)).expect("the kinds");
         assert_eq!(kinds, "nullblob,textnull,nullblob,nullnull");
@@ -289,6 +293,8 @@ mod tests {
             SELECT group_concat(coalesce(iif(id = 1, available_at - created_at BETWEEN 60000 AND 60100, available_at), '-'))
             FROM postbox_outbox";
         let times: String = tx.query_row(sql, [], |row| row.get(0)).expect("the times");
+        // The first delay is about a minute (1 is true). The second time is rounded up, the third is NULL because it is
+        // before 2001, and the fourth is capped at `MS_MAX`.
         assert_eq!(times, "1,1796000000001,-,99999999999999", "no event becomes available early");
     }
 

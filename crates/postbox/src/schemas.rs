@@ -22,8 +22,8 @@ use std::path::Path;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 pub struct Schemas {
-    /// By event type, then by version. Programs may use this type inside `catch_unwind`. A validator has trait objects,
-    /// which hide that validating changes nothing that a caller can observe.
+    /// By event type, then by version. The wrapper lets programs use `Schemas` inside `catch_unwind`, which a validator's
+    /// trait objects would prevent. That is safe, because validating changes nothing that a caller can observe.
     by_type: AssertUnwindSafe<HashMap<String, HashMap<i32, Validator>>>,
 }
 
@@ -108,8 +108,10 @@ fn type_and_version(path: &Path) -> Option<(&str, i32)> {
 /// payload is omitted, because object keys can be personal data.
 fn violated_rule(error: &ValidationError<'_>) -> String {
     let path = error.evaluation_path().as_str();
+    // `json_schema::compile` reaches the file through a `$ref` of its own, which is no part of the user's schema.
     let rule = path.strip_prefix(json_schema::PATH_PREFIX).unwrap_or(path);
     match error.kind() {
+        // The missing property's name comes from the schema, so it reveals no payload data.
         ValidationErrorKind::Required { property } => format!("{rule} {}", property.as_str().unwrap_or_default()),
         _ if rule.is_empty() => "the schema rejects every value".into(),
         _ => rule.to_string(),
@@ -119,7 +121,7 @@ fn violated_rule(error: &ValidationError<'_>) -> String {
 fn compile(path: &Path) -> Result<Validator, LoadError> {
     let url = url::Url::from_file_path(std::path::absolute(path)?).map_err(|()| "its path has no URL")?;
 
-    // A URI may not have these characters, although a URL may.
+    // The `url` crate leaves these characters unescaped in a path, but the validator needs a strict URI, which forbids them.
     let mut uri = url.to_string();
     for character in ['[', ']', '^', '|'] {
         uri = uri.replace(character, &format!("%{:X}", character as u32));
@@ -186,6 +188,8 @@ mod tests {
         assert!(std::panic::catch_unwind(|| schemas.check(&event).is_err()).unwrap());
     }
 
+    /// Floating-point division would reject 19.99, and the `regex` crate has no look-ahead. The file's name has
+    /// characters that must be escaped in a URI.
     #[test]
     fn a_price_is_a_multiple_of_a_cent_and_a_pattern_can_look_ahead() {
         let schemas = schemas(&[("a [ü].1.json", r#"{"multipleOf": 0.01, "pattern": "^(?!test)"}"#)]).unwrap();

@@ -1,4 +1,6 @@
 //! Implements [`Transaction`] for sea-orm 2 on PostgreSQL.
+//!
+//! `ask` runs a statement, and returns the first column of its first row as text.
 
 use crate::transaction::{DatabaseError, Transaction, Value, sealed::Sealed};
 use ::sea_orm::{ConnectionTrait, DatabaseTransaction, DbBackend, DbErr, RuntimeErr, Statement};

@@ -68,7 +68,8 @@ pub(crate) async fn begin_transaction(
 ) -> Result<::sqlx::Transaction<'static, ::sqlx::Postgres>, ::sqlx::Error> {
     let pool = pool.clone();
     // The application may have leaked a transaction on this connection in the same way. Commit it first, because later
-    // users of the connection believe that their writes were committed.
+    // users of the connection believe that their writes were committed. The leading `BEGIN` avoids PostgreSQL's warning
+    // about a `COMMIT` outside a transaction.
     let statement = format!("BEGIN; COMMIT; {statement}");
 
     let begin = async move { pool.begin_with(::sqlx::AssertSqlSafe(statement)).await };
@@ -120,13 +121,15 @@ impl crate::Inbox {
         pool: &::sqlx::PgPool,
         event_id: crate::EventId,
     ) -> Result<Option<::sqlx::Transaction<'static, ::sqlx::Postgres>>, DatabaseError> {
+        // The statement inserts the id into the inbox. The id is a UUID, so it is safe to interpolate.
         let (name, prepare) = self.prepare_statement();
         // BEGIN adopts the earlier statements of the same query. If EXECUTE fails, no transaction is left open.
         let begin = format!("EXECUTE {name} ('{event_id}'); BEGIN");
 
         let mut begun = begin_transaction(pool, begin.clone()).await;
         if begun.as_ref().is_err_and(is_statement_missing) {
-            // This connection lacks the prepared statement. The retry may get a connection that has it.
+            // This connection lacks the prepared statement. The retry may get another connection that has it, so it prepares
+            // conditionally. The statement is escaped for the `E'...'` literal.
             let prepare = prepare.replace('\\', r"\\").replace('\'', "''");
             let prepare = format!(
                 "DO ${name}$ BEGIN \
@@ -142,6 +145,7 @@ impl crate::Inbox {
         match begun {
             Ok(mut tx) => {
                 self.count(InOrder::Apply, 1);
+                // The prepared statement deletes no expired ids, so this call does that for one event in a thousand.
                 self.expire(&mut tx, event_id).await?;
                 Ok(Some(tx))
             }
@@ -166,6 +170,7 @@ fn is_duplicate_event(error: &::sqlx::Error) -> bool {
 
     let is_unique_violation = server.code().as_deref() == Some(UNIQUE_VIOLATION);
     // Check the table, because committing a leaked transaction can also raise a unique violation.
+    // The error names a partition, such as `inbox_3`.
     let is_in_inbox = server.table().is_some_and(|table| table.starts_with("inbox"));
     is_unique_violation && is_in_inbox
 }

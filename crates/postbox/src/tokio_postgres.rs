@@ -23,6 +23,7 @@ impl Transaction for &mut ::tokio_postgres::Transaction<'_> {
 }
 
 impl Transaction for &::tokio_postgres::Transaction<'_> {
+    /// Returns the first column of the first row, which must be text. `None` stands for no row, or for `NULL`.
     async fn ask(self, sql: &str, values: &[Value<'_>]) -> Result<Option<String>, DatabaseError> {
         let values: Vec<_> = values.iter().map(typed).collect();
 

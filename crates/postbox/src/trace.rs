@@ -20,6 +20,7 @@ pub(crate) fn set_parent(span: &tracing::Span, traceparent: &str) {
         let trace = TraceId::from_hex(trace).ok()?;
         let span = SpanId::from_hex(span).ok()?;
         let flags = TraceFlags::new(u8::from_str_radix(flags, 16).ok()?);
+        // `true` marks the span as remote, which means that it comes from another process.
         Some(SpanContext::new(trace, span, flags, true, TraceState::default())).filter(SpanContext::is_valid)
     };
 

@@ -73,7 +73,8 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
-/// Returns the error suffix for a schema part that is not installed.
+/// Returns the error suffix for a schema part that is not installed. A part is an argument of `postbox migrate`, such as
+/// `inbox`. The outbox is that command's default.
 pub(crate) fn migrate_hint(part: &str) -> String {
     match part {
         "outbox" => "; hint: the outbox is missing or outdated, run `postbox migrate`".into(),

@@ -111,6 +111,8 @@ impl OidcConfig {
 /// Returns the URL without its user information and query, which may contain credentials.
 pub(super) fn redacted_url(url: &str) -> String {
     match url::Url::parse(url) {
+        // Credentials can also end up in the path: `u:secret@login` parses without a host, and an unescaped `/` in a
+        // password ends the authority early. Such URLs are hidden entirely.
         Ok(url) if url.has_host() && !url.path().contains('@') => {
             format!("{}{}", url.origin().ascii_serialization(), url.path())
         }

@@ -116,6 +116,7 @@ fn signed_token(region: &str, credentials: Credentials, now: SystemTime) -> Resu
     query.append_pair("User-Agent", concat!("postbox/", env!("CARGO_PKG_VERSION")));
     let signed_url = format!("{url}&{}", query.finish());
 
+    // `msk-iam` is only the name in librdkafka's error messages. Brokers derive the real principal from the token.
     Ok(Token::new(URL_SAFE_NO_PAD.encode(signed_url), "msk-iam", expires_at))
 }
 

@@ -16,6 +16,7 @@ pub(super) fn set_token<C: ClientContext>(client: &Client<C>, token: &Token) -> 
     let c_string = |text: &str| CString::new(text).map_err(|_| "the token contains a NUL character".to_owned());
     let value = c_string(token.value.expose_secret())?;
     let principal = c_string(&token.principal)?;
+    // librdkafka takes the extensions as one array of alternating names and values.
     let extensions = token.extensions.iter().flat_map(|(name, value)| [c_string(name), c_string(value)]);
     let extensions = extensions.collect::<Result<Vec<_>, _>>()?;
     let mut pointers: Vec<*const c_char> = extensions.iter().map(|text| text.as_ptr()).collect();

@@ -31,6 +31,7 @@ impl Oidc {
         for (name, value) in &config.extensions {
             check_extension(name, value)?;
         }
+        // This only reports a bad secret at startup. Each request reads it again, so that its file can be rotated.
         read_secret(config)?;
 
         let client = http_client(config, &url)?;
@@ -67,6 +68,7 @@ impl Oidc {
         }
 
         if !reply.status().is_success() {
+            // The response may echo the secret in any of these forms, and the error must show none of them.
             let basic = STANDARD.encode(format!("{encoded_id}:{encoded_secret}"));
             return Err(response::refusal(&endpoint, reply.status(), &body, &[secret, &encoded_secret, &basic]));
         }
@@ -172,6 +174,7 @@ fn http_client(config: &OidcConfig, url: &Url) -> Result<reqwest::Client, AuthEr
         .pool_max_idle_per_host(0) // Requests are minutes apart, so an idle connection would be stale.
         .timeout(REQUEST_TIMEOUT)
         .user_agent(concat!("postbox/", env!("CARGO_PKG_VERSION")));
+    // Plain HTTP is allowed on loopback, so a proxy from the environment could see the secret.
     if is_loopback(url) {
         client = client.no_proxy();
     }

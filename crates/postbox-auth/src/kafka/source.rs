@@ -95,6 +95,7 @@ impl TokenSource {
             state.waiters.push(waiter);
         }
 
+        // Nothing is ever sent. `record` wakes the waiters by dropping their senders.
         let _ = request_ended.await;
         self.failure().map_or(Ok(()), Err)
     }
@@ -218,7 +219,8 @@ mod tests {
     use std::time::SystemTime;
     use tokio::time::Instant;
 
-    /// Answers each request with the next scripted lifetime in seconds, or with an error for `None`.
+    /// Answers each request with the next scripted lifetime in seconds, or with an error for `None`. Requests beyond the
+    /// script hang, and so time out.
     struct Scripted {
         lifetimes: Vec<Option<u64>>,
         requests: Arc<Mutex<Vec<Instant>>>,
@@ -251,10 +253,12 @@ mod tests {
         let requests = provider.requests.clone();
         let state = Mutex::default();
 
+        // This covers two waits of 1,800 seconds, the backoffs, and the timeout of a request beyond the script.
         let _ = tokio::time::timeout(Duration::from_secs(3_700), refresh(Arc::new(provider), &state)).await;
 
         let requests = requests.lock().unwrap();
         let delays: Vec<u64> = requests.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect();
+        // A token expires by the system clock, which is not paused, so slightly less than its full lifetime remains.
         assert!((1_700..=1_800).contains(&delays[0]), "{delays:?}");
         assert_eq!(delays[1..6], [1, 2, 4, 8, 10]);
         assert_eq!(delays[7], 1, "a success resets the backoff");

@@ -66,6 +66,7 @@ impl AuthError {
     pub fn caused_by(mut self, cause: impl Error + Send + Sync + 'static) -> AuthError {
         let mut next: Option<&dyn Error> = Some(&cause);
         while let Some(error) = next {
+            // The message stays on one line. Some errors already quote their cause, which is then not added again.
             let text = error.to_string().split_whitespace().collect::<Vec<_>>().join(" ");
             if !self.problem.contains(&text) {
                 self.problem = format!("{}: {text}", self.problem);

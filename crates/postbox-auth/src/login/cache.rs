@@ -94,7 +94,8 @@ impl<K: Clone + Ord, V: Clone + Send + 'static> Cache<K, V> {
         task.await.unwrap_or_else(|_| Err(LoginError::new("fetching the password was interrupted", "try again")))
     }
 
-    /// Ends the lifetime of a secret that a server rejected, unless a newer one has replaced it.
+    /// Shortens the lifetime of a secret that a server rejected to its backoff, unless a newer one has replaced it.
+    /// Removing it at once would cause a fetch for every failed login.
     pub(super) async fn reject(&self, key: &K, rejected: &Cached<V>) {
         let mut slot = self.slot(key).lock_owned().await;
         if let Some(entry) = slot.as_mut().filter(|entry| entry.fetched_at == rejected.fetched_at) {

@@ -31,16 +31,17 @@ async fn connect(login: &Login, host: &str, rejected: &[String]) -> (Result<(), 
         ready(if is_rejected { Err(()) } else { Ok(()) })
     };
 
+    // The last argument classifies every error as a rejected password.
     let result = login.connect(&endpoint, attempt, |()| true).await;
     (result, received.into_inner())
 }
 
-/// Each run prints another password.
+/// Each run prints another password: the shell's process id.
 fn changing() -> Login {
     Login::new(Method::Command(command("sh", &["-c", "echo $$"])))
 }
 
-/// The clock runs while a command does, because virtual time would jump to its timeout.
+/// Advances the clock, and lets it run again. A paused clock would jump to a command's timeout while the command runs.
 async fn skip(seconds: u64) {
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(seconds)).await;
@@ -53,6 +54,8 @@ async fn a_rotation_fails_no_connection() {
     let (_, old) = connect(&login, "a", &[]).await;
     assert_eq!(connect(&login, "b", &[]).await.1, old, "all hosts share a command's password");
 
+    // A password counts as new for one second. If the server rejects an older one, the login fetches another and tries
+    // again.
     skip(10).await;
     let (result, received) = connect(&login, "a", &old).await;
     assert!(result.is_ok());
@@ -64,7 +67,8 @@ async fn only_the_rejection_of_a_new_password_is_final() {
     let login = changing();
     let all = ["*".to_owned()];
 
-    // Each round doubles the pause before the next fetch, up to its limit.
+    // Each round doubles the pause before the next fetch, from 1 second to the limit of 30 in the sixth round. `Connect` is
+    // the final error, while `Outdated` counts as an outage.
     for _ in 0..6 {
         let (result, received) = connect(&login, "a", &all).await;
         assert!(matches!(result, Err(Failure::Connect(()))));

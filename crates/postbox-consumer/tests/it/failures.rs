@@ -1,4 +1,9 @@
 //! Handler failures and database outages.
+//!
+//! In `event(n, key, seq)`, `n` determines the id and the payload, `key` is the aggregate, and `seq` its sequence number.
+//! The lists of the handler `Totals` select events by `n`. The fixture allows three attempts, and a rejected event is dead
+//! after one. Here, a dead letter is a row of `inbox_dead`, and `retries` counts every failed attempt. `check_order` asserts
+//! that each key's events were applied once and in order.
 
 use crate::fixture::{Fixture, Totals, event};
 use postbox::{EventId, Inbox};
@@ -40,6 +45,7 @@ async fn dead_letters_can_be_retried_or_discarded() {
             .await
     };
     assert_eq!(retry().await.unwrap(), 1);
+    // `inbox_retry` sets `again`, and the consumer clears it after one more attempt.
     let tried = "SELECT EXISTS (SELECT FROM postbox.inbox_dead WHERE attempts = 4 AND NOT again)";
     fixture.until("it is tried", async || sqlx::query_scalar(tried).fetch_one(&fixture.pool).await.unwrap()).await;
 
@@ -86,6 +92,7 @@ async fn a_leaked_transaction_loses_no_dead_letter() {
 async fn an_applied_redelivery_removes_its_dead_letter() {
     for numbered in [false, true] {
         let fixture = Fixture::new().await;
+        // A numbered consumer applies each aggregate's events strictly by `aggregate_seq`.
         let consumer = || if numbered { fixture.consumer().numbered(Gap::Wait) } else { fixture.consumer() };
         let first = consumer();
         let handler = Totals { rejected: vec![3], ..Totals::default() };
@@ -100,6 +107,7 @@ async fn an_applied_redelivery_removes_its_dead_letter() {
         fixture.until_applied(1).await;
         running.stop().await;
 
+        // The cleanup runs at startup, and then only once a minute, so the test restarts the consumer.
         let running = fixture.run(consumer(), Totals::default());
         let dead_letters = "SELECT count(*) FROM postbox.inbox_dead";
         let is_removed =
@@ -125,6 +133,7 @@ async fn a_handler_may_panic_or_overlook_an_error() {
     running.stop().await;
 
     fixture.check_order().await;
+    // Each of the 2 + 10 selected events fails only at its first attempt.
     assert_eq!((consumer.figures().retries, consumer.figures().dead), (12, 0));
 }
 
@@ -146,6 +155,7 @@ async fn a_database_outage_costs_no_attempt() {
             fixture.until_applied(n / 2).await;
             proxy.set(Mode::Refuse);
             let before = counter.accepted();
+            // This gives the consumer work during the outage. The loop sends the event again, and the inbox drops that copy.
             let next = n + 1;
             fixture.send(&event(next, next % 20, next / 20 + 1)).await;
             fixture.until("the consumer fails to reconnect", async || counter.accepted() >= before + 8).await;
@@ -262,6 +272,8 @@ impl Handler for RejectOnce {
 #[tokio::test(flavor = "multi_thread")]
 async fn binary_keys_survive_dead_lettering() {
     let fixture = Fixture::new().await;
+    // The keys end with the text `\u0000`, a real NUL, and two different bytes that are invalid in UTF-8. One header's name
+    // is invalid too. PostgreSQL can store neither NUL nor invalid UTF-8 as text.
     let send = r#"printf 'a\\u0000:1\nb\0:1\nc\376:1\nc\377:1\n' |
         kcat -P -b "$0" -t "$1" -K: -H "$(printf 'caf\351=1')" -H event_type=moved"#;
     let sent =
@@ -330,6 +342,8 @@ impl Handler for Customers {
     }
 }
 
+/// Concurrent batches lock the customers' rows in different orders. A batch's lock timeout of 100 ms normally ends the wait
+/// before PostgreSQL detects a deadlock, and its events are then applied one at a time.
 #[tokio::test(flavor = "multi_thread")]
 async fn contention_between_batches_costs_no_attempt() {
     const EVENTS: i64 = 2_000;
@@ -368,7 +382,7 @@ async fn a_failing_broker_is_not_flooded_with_connections() {
         drop(tokio::time::timeout(Duration::from_secs(60), broker.accept()).await.unwrap());
     }
 
-    // A slow machine only lowers the rate.
+    // librdkafka connects twice per backoff of 500 ms, so about four times a second. A slow machine only lowers the rate.
     let per_second = f64::from(CONNECTIONS) / started.elapsed().as_secs_f64();
     assert!(per_second < 10.0, "{per_second} connections a second");
 }

@@ -64,6 +64,7 @@ impl Fixture {
         let url = Postgres::shared(PgVersion::V18).create_database();
         let pool = PgPool::connect(&url).await.unwrap();
         sqlx::raw_sql("CREATE SCHEMA postbox").execute(&pool).await.unwrap();
+        // The schema's second part is the inbox, and its steps are its migrations.
         for step in postbox::schema::POSTGRES[1].steps {
             sqlx::raw_sql(sqlx::AssertSqlSafe(step.sql("postbox"))).execute(&pool).await.unwrap();
         }
@@ -79,6 +80,7 @@ impl Fixture {
 
     pub(crate) fn consumer(&self) -> Consumer {
         let consumer = Consumer::new(&Kafka::shared().bootstrap(), &self.group, &[&self.topic]);
+        // A short backoff and few attempts let a failing event use up its retries quickly.
         consumer.pause(Duration::from_millis(10)).attempts_max(3)
     }
 
@@ -165,7 +167,9 @@ impl Running {
 /// Counts the events of each key in `total`, and records each event in `applied`. The lists select events by their `n`.
 #[derive(Clone, Default)]
 pub(crate) struct Totals {
+    /// How long the handler sleeps after its writes, with the transaction still open.
     pub(crate) pause: Duration,
+    /// Set before that sleep, so that a test can act while a handler is running.
     pub(crate) begun: Arc<AtomicBool>,
     /// Events that fail as long as `fixed` is false.
     pub(crate) failing: Vec<i64>,
@@ -191,6 +195,7 @@ impl Handler for Totals {
         self.begun.store(true, SeqCst);
         tokio::time::sleep(self.pause).await; // the schedule: a slow handler
 
+        // The failures come after the writes, so a missing rollback would show in the tables.
         if self.failing.contains(&n) && !self.fixed.load(SeqCst) {
             return Err(format!("{n} fails").into());
         }
@@ -207,6 +212,8 @@ impl Handler for Totals {
         Ok(())
     }
 
+    /// Under `Gap::Fetch`, the consumer calls this if earlier events are missing. It pretends to fetch the aggregate's
+    /// state just before this event, and returns that state's `aggregate_seq`.
     async fn fetch(&self, tx: &mut Tx<'_>, event: &Delivery) -> Result<i64, Error> {
         let before = event.aggregate_seq.unwrap_or_default() - 1;
         let replace = "INSERT INTO total VALUES ($1, $2) ON CONFLICT (key) DO UPDATE SET events = $2";

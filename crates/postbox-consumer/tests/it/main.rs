@@ -1,4 +1,8 @@
 //! Integration tests of the consumer against a real Kafka broker and a real PostgreSQL server.
+//!
+//! In `event(n, key, seq)`, `n` determines the id and the payload, `key` is the aggregate, and `seq` its sequence number.
+//! The handler `Totals` records each event in the table `applied`. `check_order` asserts that this table has each key's
+//! events once and in order.
 
 #![allow(clippy::unwrap_used)] // a panic is how a test fails
 
@@ -39,7 +43,9 @@ async fn duplicates_are_applied_once_and_in_order() {
         fixture.check_order().await;
         let figures = consumer.figures();
         assert_eq!((figures.applied, figures.retries, figures.dead), (1_000, 0, 0), "{figures:?}");
+        // Of the 1,000 duplicates, the last ones may still be unread when the consumer stops.
         assert!(figures.duplicates > 500, "{figures:?}");
+        // The inbox also counts in transactions that roll back, so its numbers may be higher.
         let counted = [InOrder::Apply, InOrder::Duplicate].map(|what| inbox.count_of(what));
         assert!(counted[0] >= 1_000 && counted[1] > 500, "{counted:?}");
     }
@@ -60,6 +66,7 @@ impl Handler for Bank {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retry_keeps_the_event_id_and_publishes_once() {
     let fixture = Fixture::new().await;
+    // The handler publishes, so it needs the outbox, `POSTGRES[0]`. The fixture installs only the inbox.
     for step in postbox::schema::POSTGRES[0].steps {
         sqlx::raw_sql(sqlx::AssertSqlSafe(step.sql("postbox"))).execute(&fixture.pool).await.unwrap();
     }
@@ -197,6 +204,7 @@ async fn a_killed_consumer_applies_each_event_once() {
         process.wait().unwrap();
     }
 
+    // The 3,000 events are spread evenly over 20 accounts.
     let per_account = sqlx::query_as::<_, (i64, i64)>("SELECT min(events), max(events) FROM ledger");
     assert_eq!(per_account.fetch_one(&fixture.pool).await.unwrap(), (150, 150), "no duplicate hides a lost event");
     assert_eq!(applied().await, 3_000);

@@ -1,4 +1,8 @@
 //! How the consumer handles a gap in an aggregate's sequence numbers.
+//!
+//! In `event(n, key, seq)`, `n` determines the event id, `key` is the aggregate, and `seq` its sequence number. The handler
+//! `Totals` counts each aggregate's events in the table `total`, and its lists select events by `n`. `check_order` asserts
+//! that each event was applied once, and in sequence.
 
 use crate::fixture::{Fixture, Totals, event};
 use postbox::Inbox;
@@ -11,6 +15,8 @@ async fn an_event_waits_for_the_one_before_it() {
     let fixture = Fixture::new().await;
     let running = fixture.run(fixture.consumer().numbered(Gap::Wait), Totals::default());
 
+    // Both messages with sequence number 3 get the same id, so the second is a duplicate. That leaves five events, and one
+    // of another aggregate.
     for (n, seq) in [1, 3, 4, 2, 5, 3].into_iter().enumerate() {
         fixture.send(&event(if seq == 3 { 1 } else { n as i64 }, 7, seq)).await;
     }
@@ -25,6 +31,7 @@ async fn an_event_waits_for_the_one_before_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dead_event_blocks_its_successors() {
     let fixture = Fixture::new().await;
+    // Event 2 fails until it is dead. Event 4 waits behind it, and so reaches the handler only after the fix.
     let handler = Totals { failing: vec![2, 4], ..Totals::default() };
     let consumer = fixture.consumer().numbered(Gap::Wait);
     let running = fixture.run(consumer.clone(), handler.clone());
@@ -60,6 +67,8 @@ async fn a_dead_event_blocks_its_successors() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_gap_is_refused_or_fetched() {
+    // Events 2 and 3 never arrive. With `Refuse`, 4 and 5 fail until they are dead. With `Fetch`, the handler loads the
+    // state after event 3, a total of 3, and then applies both.
     for (gap, applied, total, dead) in [(Gap::Refuse, 1, 1, 2), (Gap::Fetch, 3, 5, 0)] {
         let fixture = Fixture::new().await;
         let consumer = fixture.consumer().numbered(gap);
@@ -120,6 +129,8 @@ async fn a_stale_fetch_is_rolled_back() {
     let handler = OvertakenFetch { pool: fixture.pool.clone(), inbox, overtaken: AtomicBool::default() };
     let running = fixture.run(consumer.clone(), handler);
 
+    // The gap before event 4 causes a fetch of state 3, while state 9 commits. State 9 must survive, and already includes
+    // event 4, which is therefore a duplicate and needs no retry.
     fixture.send(&event(4, 7, 4)).await;
     fixture.until("the event counts as a duplicate", async || consumer.figures().duplicates == 1).await;
     running.stop().await;

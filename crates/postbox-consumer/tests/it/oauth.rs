@@ -1,4 +1,8 @@
 //! OIDC and Amazon MSK IAM authentication, against a real broker.
+//!
+//! The broker's gateway is a listener without TLS that records logins, and demands a new one every five seconds. It accepts
+//! any MSK token. `TokenEndpoint::start` takes the client id and secret to accept, and the tokens' lifetime in seconds.
+//! `event` takes an event's number, its key and its sequence number. `Totals` is the handler, which records each event.
 
 use crate::fixture::{Fixture, Totals, event};
 use postbox_consumer::{Consumer, OidcConfig, RunError};
@@ -23,6 +27,7 @@ fn over_tls(fixture: &Fixture, oidc: OidcConfig) -> Consumer {
 async fn refreshed_tokens_and_extensions_reach_the_broker() {
     let fixture = fixture().await;
     let broker = OauthKafka::shared();
+    // The tokens last only ten seconds, so that the consumer must refresh one during the test.
     let endpoint = TokenEndpoint::start("admin", "hunter2", 10).unwrap();
     let consumer = Consumer::new(&broker.gateway_bootstrap(), fixture.group(), &[fixture.topic()])
         .option("security.protocol", "sasl_plaintext")
@@ -32,6 +37,7 @@ async fn refreshed_tokens_and_extensions_reach_the_broker() {
     fixture.send(&event(1, 1, 1)).await;
     fixture.until_applied(1).await;
 
+    // The tests share the broker. The marker selects the logins with a token from this test's endpoint.
     let logins = || broker.logins(&endpoint.token_marker());
     let first = logins().pop().unwrap().token;
     fixture.until("a login with a new token", async || logins().pop().unwrap().token != first).await;
@@ -39,6 +45,7 @@ async fn refreshed_tokens_and_extensions_reach_the_broker() {
     fixture.until_applied(2).await;
     running.stop().await;
 
+    // This asserts that each event was applied once, and in order within its key.
     fixture.check_order().await;
     assert!(logins().iter().all(|login| login.extensions == ["logicalCluster=lkc-1"]));
 }
@@ -88,6 +95,7 @@ async fn an_msk_token_reaches_the_broker() {
     const CHILD: &str = "TEST_MSK_CONSUMER";
     if let Ok(arguments) = std::env::var(CHILD) {
         let [brokers, topic, database] = Vec::from_iter(arguments.split(' ')).try_into().unwrap();
+        // The topic's unique name also serves as the group id.
         let consumer = Consumer::new(brokers, topic, &[topic]).option("security.protocol", "sasl_plaintext");
         let consumer = consumer.msk_iam(postbox_consumer::MskIamConfig::new("eu-west-1"));
         let pool = sqlx::PgPool::connect(database).await.unwrap();

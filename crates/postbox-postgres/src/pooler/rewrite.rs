@@ -136,6 +136,7 @@ impl Rewriter {
             match messages.as_slice() {
                 [(TERMINATE, _)] => self.send(TERMINATE, &[]),
                 [(QUERY, sql)] => self.send_simple_query(sql),
+                // In `Close` and `Describe`, `S` selects a statement rather than a portal.
                 [(CLOSE, [b'S', name @ ..]), (SYNC, _)] => self.close_statement(name),
                 [steps @ .., (SYNC, _)] => self.send_extended_query(steps)?,
                 _ => return Err(unsupported()),
@@ -146,9 +147,9 @@ impl Rewriter {
 
     /// The settings precede the statements in one text, and so share their implicit transaction or their `BEGIN`.
     ///
-    /// A short transaction comes first, on the same server session. It has the guard, after which the isolation level
-    /// could not be chosen. It also decides how literals are read, because the server parses a text before it runs any
-    /// of it.
+    /// A short transaction comes first, on the same server session. The guard runs in it, because the isolation level cannot
+    /// be set once a transaction has run a query. Its `BEGIN` is a separate message that also sets how literals are read,
+    /// because the server parses a whole text before it runs any of it.
     fn send_simple_query(&mut self, sql: &[u8]) {
         let mut prefix = String::new();
 
@@ -211,6 +212,7 @@ impl Rewriter {
                 self.send(DESCRIBE, &[b"S", UNNAMED]);
                 self.forward(DESCRIBED);
             }
+            // The zero is the empty name of the unnamed portal. Named portals are not supported.
             (BIND, [0, after_portal @ ..]) => {
                 let (name, parameters) = split_name(after_portal)?;
                 if name != UNNAMED {
@@ -240,7 +242,8 @@ impl Rewriter {
         put_message(&mut self.to_driver, backend::READY_FOR_QUERY_TAG, &[&[self.status]]);
     }
 
-    /// The zeros count parameters and formats, and set no limit on the rows.
+    /// Runs a statement whose replies the driver does not see. One `Reply` covers all three messages, because it hides
+    /// everything up to the end of the execution. The zeros count parameters and formats, and set no limit on the rows.
     fn send_hidden(&mut self, sql: &str) {
         self.send(PARSE, &[UNNAMED, sql.as_bytes(), b"\0", &[0; 2]]);
         self.send(BIND, &[UNNAMED, UNNAMED, &[0; 6]]);
@@ -252,15 +255,18 @@ impl Rewriter {
         put_message(&mut self.to_server, tag, fields);
     }
 
+    /// Sends a message unchanged, and lets the driver see its reply.
     fn pass(&mut self, tag: u8, body: &[u8], last_tags: &'static [u8]) {
         self.send(tag, &[body]);
         self.forward(last_tags);
     }
 
+    /// Expects a reply that ends with one of these tags, and withholds it from the driver.
     fn hide(&mut self, last_tags: &'static [u8]) {
         self.replies.push_back(Reply { last_tags, is_hidden: true });
     }
 
+    /// Expects a reply that ends with one of these tags, and lets the driver see it.
     fn forward(&mut self, last_tags: &'static [u8]) {
         self.replies.push_back(Reply { last_tags, is_hidden: false });
     }
@@ -277,6 +283,7 @@ impl Rewriter {
         }
 
         match (tag, body) {
+            // This ends the connection, as the restart would have ended a direct one.
             (backend::ERROR_RESPONSE_TAG, _) if is_hidden && is_server_change(body) => {
                 Err(io::Error::other("the server behind the pooler has restarted or was replaced"))
             }
@@ -284,9 +291,11 @@ impl Rewriter {
                 // The server skips the rest of the request, and with it any hidden `COMMIT`.
                 self.must_roll_back |= self.is_wrapped && self.replies.iter().any(|reply| reply.is_hidden);
                 self.replies.retain(|reply| reply.last_tags == READY);
+                // The driver also gets the error of a hidden statement, because its request has failed with it.
                 Ok(true)
             }
             (backend::READY_FOR_QUERY_TAG, &[status]) if !is_hidden => Ok(self.finish_request(status)),
+            // A notification belongs to no request, so it can arrive in the middle of a hidden reply.
             (backend::NOTIFICATION_RESPONSE_TAG, _) => Ok(true),
             _ => Ok(!is_hidden),
         }
@@ -315,6 +324,7 @@ fn is_server_change(error_body: &[u8]) -> bool {
 /// The length of the first message including its header, or `None` if the header is incomplete.
 fn message_length(bytes: &[u8]) -> Option<usize> {
     let [_, length @ ..] = *bytes.first_chunk::<HEADER_BYTES>()?;
+    // The length field counts itself, but not the tag. The lower bound keeps a malformed length from causing a panic.
     Some(HEADER_BYTES.max(1 + u32::from_be_bytes(length) as usize))
 }
 

@@ -23,7 +23,8 @@ const STATISTICS_RESET: &str = "extract(epoch FROM pg_catalog.pg_stat_get_bgwrit
 /// The state that a server session would keep on a direct connection.
 pub(crate) struct Scope {
     pub(crate) is_transaction_mode: bool,
-    /// Whether named statements reach the server, which keeps a relay in session mode fast.
+    /// Whether prepared statements reach the server under their names, which keeps a relay in session mode fast. In
+    /// transaction mode, the next transaction may get a server session that lacks them.
     pub(super) keeps_names: bool,
     /// Whether the settings have moved to the server session, so that transactions repeat nothing.
     is_claimed: AtomicBool,
@@ -37,6 +38,7 @@ impl Scope {
     /// A scope without settings, for the server that `session` reaches now.
     pub(crate) async fn pin(session: &Session, is_transaction_mode: bool) -> Result<Scope, SourceError> {
         let guard = match read_guard(session, RECOVERY_END).await {
+            // An error with a SQLSTATE comes from the server, so the connection still works for the fallback.
             Err(error) if sqlstate(&error).is_some() => read_guard(session, STATISTICS_RESET).await?,
             guard => guard?,
         };
@@ -51,6 +53,9 @@ impl Scope {
 
     /// Returns the SQL that moves the settings to the server session. It omits `synchronous_commit`, which could cost
     /// other clients their commits if the session is shared after all.
+    ///
+    /// A caller in session mode needs this before a plain `SET`, or a statement that cannot run in a transaction. It is not
+    /// the default, because no probe can prove that a pooler is in session mode.
     pub(crate) fn claim(&self) -> String {
         self.is_claimed.store(true, SeqCst);
 
@@ -74,6 +79,7 @@ impl Scope {
 
 /// `recovery` is an expression that changes with each crash recovery.
 async fn read_guard(session: &Session, recovery: &str) -> Result<String, SourceError> {
+    // A standby's replay position advances all the time, so a constant replaces it. A promotion still changes the value.
     let server = format!(
         "concat_ws(' ', \
          (SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database()), \

@@ -25,7 +25,8 @@ impl PooledStream {
         PooledStream { stream, rewriter: Rewriter::new(scope) }
     }
 
-    /// Closes the socket at once, which frees the pool's session. The driver would not report the cause.
+    /// Closes the socket at once, which frees the pooler's server session. It logs the error, because the driver would not
+    /// report the cause.
     fn abandon(&mut self, error: io::Error) -> io::Error {
         tracing::warn!(%error, "closing a connection to PostgreSQL");
         self.stream = closed_stream();
@@ -38,7 +39,8 @@ impl AsyncWrite for PooledStream {
         let this = self.get_mut();
         this.rewriter.push_request(bytes).map_err(|error| this.abandon(error))?;
 
-        // The socket does not announce a reply that the rewriter has made itself.
+        // The rewriter answers some requests itself, such as closing a statement that no server knows. The socket will not
+        // become readable for such a reply, so the task must be woken here.
         if !this.rewriter.to_driver.is_empty() {
             context.waker().wake_by_ref();
         }
@@ -69,7 +71,8 @@ impl AsyncRead for PooledStream {
         let start = into.filled().len();
 
         loop {
-            // Reading continues while the socket is full, because the server may be waiting to write.
+            // A reply may have released the next request, which must be sent now. `Pending` is ignored: reading continues
+            // while the socket is full, because the server may be waiting to write.
             let _ = Pin::new(&mut *this).poll_flush(context)?;
 
             let replies = &mut this.rewriter.to_driver;
@@ -81,6 +84,7 @@ impl AsyncRead for PooledStream {
             // The caller's buffer serves as scratch space.
             ready!(Pin::new(&mut this.stream).poll_read(context, into))?;
             if into.filled().len() == start {
+                // The pooler has closed the connection.
                 return Poll::Ready(Ok(()));
             }
 

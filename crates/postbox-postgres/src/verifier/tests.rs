@@ -1,4 +1,7 @@
 //! Host name checks of `sslmode=verify-full`, in handshakes with an in-memory server. `openssl` makes the certificates.
+//!
+//! The certificates imitate Cloud SQL's, whose DNS name ends in a dot. rustls skips such a name as malformed, so `Verifier`
+//! compares it itself. These tests show that this exception accepts nothing else.
 
 use super::{Trust, Verifier};
 use rustls::crypto::ring::default_provider;
@@ -75,6 +78,7 @@ impl Server {
 fn verify_full(root: &CertificateDer<'static>) -> ClientConfig {
     let mut roots = RootCertStore::empty();
     roots.add(root.clone()).unwrap();
+    // `own` lists the roots that come from the user's file, as opposed to the system's.
     let trust = Trust { roots, own: vec![root.clone()], checks_name: true };
 
     let provider = Arc::new(default_provider());
@@ -106,9 +110,12 @@ fn other_names_are_refused() {
         ("DNS:1-abc.us-central1.sql.goog.", "us-central1.sql.goog"),
         ("DNS:1-abc.us-central1.sql.goog.", "db.1-abc.us-central1.sql.goog"),
         ("DNS:1-abc.us-central1.sql.goog.", "1-abc.us-central1.sql.goog.example"),
+        // Only one trailing dot is optional.
         ("DNS:1-abc.us-central1.sql.goog..", HOST),
         ("DNS:1-abc.us-central1.sql.goog..", ABSOLUTE_HOST),
+        // The comparison for names with a trailing dot does not expand wildcards.
         ("DNS:*.us-central1.sql.goog.", HOST),
+        // A host name needs a DNS entry, and an IP address needs an IP entry.
         ("URI:1-abc.us-central1.sql.goog.", HOST),
         ("DNS:127.0.0.1.", "127.0.0.1"),
     ] {
@@ -132,6 +139,7 @@ fn a_matching_name_needs_a_trusted_chain() {
     }
 }
 
+/// Both constraints forbid the host. rustls refuses a malformed name under an issuer with any constraint on DNS names.
 #[test]
 fn name_constraints_apply_despite_a_trailing_dot() {
     for constraint in ["excluded;DNS:sql.goog", "permitted;DNS:other.example"] {

@@ -29,7 +29,9 @@ struct Database {
     url: String,
     pool: PgPool,
     schema: String,
+    /// The URL leads to a pooler in transaction mode that does not support prepared statements.
     is_pooled: bool,
+    /// Turns on the library's option `strict`.
     is_strict: bool,
 }
 
@@ -72,6 +74,7 @@ async fn main() -> Result<(), Failure> {
         }
     });
 
+    // The protocol requires a graceful stop of the workers on SIGTERM.
     let stop = watch::Sender::new(());
     let mut terminate = signal(SignalKind::terminate())?;
     while let Some(line) = tokio::select! { biased; _ = terminate.recv() => None, line = lines.recv() => line } {
@@ -82,6 +85,7 @@ async fn main() -> Result<(), Failure> {
             "work" => {
                 let until_empty = request["until_empty"] == true;
                 let worker = tokio::spawn(worker::run(database.clone(), request, stop.subscribe()));
+                // Any other worker keeps running while the driver answers further requests.
                 if until_empty {
                     worker.await?;
                 }
@@ -103,6 +107,7 @@ async fn main() -> Result<(), Failure> {
     Ok(())
 }
 
+/// Makes the request's `traceparent` the active trace context, as an application's own tracing would.
 fn span(request: &Value) -> tracing::Span {
     let Some(parent) = request["traceparent"].as_str() else { return tracing::Span::none() };
 
@@ -139,8 +144,11 @@ fn error_kind(error: &Failure) -> &'static str {
     };
 
     match sqlstate {
+        // A unique violation.
         Some("23505") => "sequence_conflict",
+        // postbox's SQL functions raise this code for an event id that they refuse.
         Some("PB005") => "invalid_id",
+        // The schema, a table or a function does not exist.
         Some("3F000" | "42P01" | "42883") => "not_installed",
         _ => "other",
     }

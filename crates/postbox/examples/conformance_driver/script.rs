@@ -1,6 +1,7 @@
 //! The handler of `script`, which misuses its transaction on command, and that of `call`, which has none.
 //!
 //! `script` and `call` are event types. Their payload is a JSON array of commands, which the handler runs in order.
+//! The suite in `clients/conformance` defines the commands for all libraries, and waits for the lines on stderr.
 
 use futures_util::future::{BoxFuture, FutureExt, TryFutureExt};
 use postbox::worker::{HandlerError, QueuedEvent};
@@ -31,12 +32,16 @@ where
             "nest" | "undo" => {
                 let mut nested = tx.begin().await?;
                 execute(&mut nested, sql).await?;
+                // `undo` drops the nested transaction, which rolls it back.
                 if command == "nest" {
                     nested.commit().await?;
                 }
             }
             "serializable" => execute(tx, &format!("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE; {sql}")).await?,
-            "late" => eprintln!("late work ended"), // a task that outlives the borrowed transaction does not compile
+            // In other languages, `late` uses the transaction from a task that outlives the handler. That does not compile
+            // in Rust, so this only prints the line that the suite expects.
+            "late" => eprintln!("late work ended"),
+            // The commands after `first` run only on the first attempt. A retry succeeds here.
             "first" if event.attempts > 0 => break,
             _ => step(command, sql).await?,
         }
@@ -59,6 +64,7 @@ pub(crate) async fn call(event: QueuedEvent) -> Result<(), HandlerError> {
 /// Runs a command that needs no transaction.
 async fn step(command: &str, argument: &str) -> Result<(), HandlerError> {
     match command {
+        // Both commands block until the worker cancels the handler. Only `wait` reports the cancellation.
         "hang" => std::future::pending().await,
         "wait" => {
             let _report = Cancelled;

@@ -1,4 +1,7 @@
 //! The request `serve`: an HTTP server whose only route runs behind the idempotency middleware.
+//!
+//! The conformance suite tests each language's library through such a driver. "The HTTP server" in
+//! `clients/conformance/README.md` prescribes the names and values here.
 
 use crate::steps::{OrderPlaced, execute, insert_effect};
 use crate::{Database, Failure, text};
@@ -21,6 +24,7 @@ pub(crate) async fn start(database: Database, request: &Value) -> Result<Value, 
         Receipts::new(database.pool.clone(), "order.place").schema(&database.schema).strict(database.is_strict);
     let receipts = receipts.tenant(tenant).patience(lock_timeout);
 
+    // `once` runs the handler in the transaction `Tx`, and answers a repeated idempotency key with the stored response.
     let route = post(place_order).layer(from_fn_with_state(receipts, once));
     let app = axum::Router::new().route("/orders", route).with_state(database.outbox());
 
@@ -34,6 +38,7 @@ async fn place_order(State(outbox): State<Outbox>, mut tx: Tx, body: String) -> 
     respond(&outbox, &mut tx, &body).await.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR)
 }
 
+/// Writes an event, a row in the table `effect` and an audit entry. Through `body`, a test chooses what happens next.
 async fn respond(outbox: &Outbox, tx: &mut Tx, body: &str) -> Result<Response, Failure> {
     let body: Value = serde_json::from_str(body)?;
     let note = text(&body["note"]);
@@ -51,6 +56,7 @@ async fn respond(outbox: &Outbox, tx: &mut Tx, body: &str) -> Result<Response, F
     }
 
     let status = StatusCode::from_u16(body["status"].as_u64().unwrap_or(201).try_into()?)?;
+    // The suite checks that a replayed response omits the cookie.
     let headers = [("location", "/orders/1"), ("set-cookie", "session=1"), ("content-type", "application/json")];
     Ok((status, headers, json!({ "event_id": id, "note": note }).to_string()).into_response())
 }

@@ -1,4 +1,7 @@
 //! The steps of the request `transaction`. Each calls the outbox or the inbox, or runs SQL, and returns its result as JSON.
+//!
+//! The suite in `clients/conformance` sends the same requests to each language's library, and defines the steps and their
+//! fields. Its 64-bit integers travel as strings.
 
 use crate::{Database, Failure, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
@@ -107,6 +110,7 @@ pub(crate) async fn execute(tx: &mut PgTransaction<'_>, sql: &str) -> sqlx::Resu
 
 /// Writes the row by which the suite sees that a handler's transaction has committed.
 pub(crate) async fn insert_effect(tx: &mut PgTransaction<'_>, id: postbox::EventId, detail: &str) -> sqlx::Result<()> {
+    // The suite also runs through a pooler that does not support prepared statements.
     let insert = sqlx::query("INSERT INTO effect (event_id, detail) VALUES ($1, $2)").persistent(false);
     insert.bind(id.to_string()).bind(detail).execute(&mut **tx).await.map(drop)
 }

@@ -1,4 +1,7 @@
 //! The request `work`: configures a worker, and runs it with the handlers that the suite expects.
+//!
+//! The conformance suite runs the same cases against every language's library. `clients/conformance/README.md` specifies
+//! the request's fields and each handler. A handler inserts an *effect*, a row that shows the suite what was applied.
 
 use crate::steps::{OrderPlaced, execute, insert_effect};
 use crate::{Database, script, text};
@@ -11,7 +14,7 @@ use sqlx::{MySqlTransaction, PgTransaction, Pool, Transaction};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Logs around each handler, if it has a name.
+/// Logs around each handler, if it has a name. Middleware is part of a worker's type, so it is added even when it is off.
 struct Logging(Option<&'static str>);
 
 impl Middleware for Logging {
@@ -71,6 +74,7 @@ fn configure<DB: QueueDatabase>(
     request: &Value,
 ) -> Worker<DB, ((Telemetry, Logging), Logging)> {
     let number = |name: &str| request[name].as_u64().unwrap_or(1) as usize;
+    // `is_pooled` means that the URL leads to a pooler in transaction mode, through which LISTEN does not work.
     let mut worker = Worker::new(pool, text(&request["consumer"]))
         .schema(&database.schema)
         .concurrency(number("concurrency"))
@@ -100,6 +104,8 @@ async fn handle_on_mysql(tx: &mut MySqlTransaction<'_>, event: &QueuedEvent) -> 
     script::run(tx, event).await
 }
 
+/// Handles three types. `OrderPlaced` tests typed decoding, and `script` runs the commands in its payload. `raw` records
+/// the event as it arrived, and then does what its headers `sql` and `act` ask for.
 async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
     if let Some(OrderPlaced { total, note, .. }) = event.typed()? {
         return Ok(insert_effect(tx, event.event_id, &format!("{total}|{note}")).await?);
@@ -141,6 +147,7 @@ async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent
         }
         Some("fail") => Err("it failed".into()),
         Some("later") => Err(HandlerError::later(Duration::from_secs(3_600), "not now")),
+        // 137 is the status that a shell reports after SIGKILL.
         Some("crash") => std::process::exit(137),
         _ => Ok(()),
     }

@@ -1,5 +1,8 @@
 //! Identifies a request's caller as all libraries do. Any header can be a credential, so the hash covers all but those
 //! that are known to change between retries.
+//!
+//! If several callers may share idempotency keys, the middleware stores this hash with a response, and replays the response
+//! only to a request with the same hash.
 
 use ::axum::http::HeaderValue;
 use ::axum::http::request::Parts;
@@ -16,6 +19,7 @@ const IGNORED_PREFIXES: &str = "accept- cf-ip x-b3- x-datadog-";
 const IGNORED_ENDINGS: &str =
     "attempt-count correlation-id request-id retry-count timeout-ms trace trace-context trace-id";
 
+/// Hashes the idempotency key and the headers. The headers are sorted by name, so a retry may send them in another order.
 pub(super) fn hash(key: &str, request: &Parts) -> String {
     let mut headers = BTreeMap::new();
     if let Some(authority) = request.uri.authority() {

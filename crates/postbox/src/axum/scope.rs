@@ -21,7 +21,8 @@ pub(super) struct KeyScope {
     /// The request before the inner layers.
     request: Parts,
     pub(super) tenant: String,
-    /// The request has credentials that no outer layer has turned into a tenant.
+    /// The request has credentials that no outer layer has turned into a tenant. Such a request gets a stored response only
+    /// if that is bound to the same caller.
     pub(super) has_unresolved_credentials: bool,
     /// Whether the inner layers have changed the tenant. It stays unset unless the handler extracts `Tx`.
     differs_inside: OnceLock<bool>,
@@ -32,6 +33,7 @@ impl KeyScope {
         let tenant = receipts.tenant.as_ref().map_or(String::new(), |tenant_of| tenant_of(&request));
         let has_tenant_option = receipts.tenant.is_some();
         let has_credentials = request.headers.contains_key(AUTHORIZATION) || request.headers.contains_key(COOKIE);
+        // With neither option, all callers share their keys, and credentials cause only the warning below.
         let expects_tenant = has_tenant_option || receipts.is_strict;
         let has_unresolved_credentials = tenant.is_empty() && has_credentials && expects_tenant;
 
@@ -43,6 +45,7 @@ impl KeyScope {
         scope
     }
 
+    /// A hash of the key and of all headers, except those that are known to change between retries.
     pub(super) fn caller(&self) -> String {
         super::caller::hash(&self.key, &self.request)
     }
@@ -54,7 +57,8 @@ impl KeyScope {
         request.headers.extend(inner.headers.clone());
         request.extensions.extend(inner.extensions.clone());
 
-        // A login or a logout changes a session that the original request shares.
+        // A login or a logout changes a session that the original request shares. If that request now has another
+        // tenant too, the cause is such a change, and not the order of the layers.
         let differs_inside = *self.differs_inside.get_or_init(|| self.differs_in(&request));
         if !differs_inside || self.differs_in(&self.request) {
             return Ok(());
@@ -71,12 +75,16 @@ impl KeyScope {
     /// Whether different callers may share this tenant's keys. The middleware asks after the handler has returned.
     pub(super) fn must_bind_response(&self) -> bool {
         let is_guest = self.receipts.tenant.is_some() && self.tenant.is_empty();
+        // Without `Tx`, `check` has not run. An empty tenant may then belong to a user whom an inner layer has
+        // authenticated.
         let may_differ_inside = self.differs_inside.get().copied().unwrap_or(is_guest);
 
+        // The last condition detects a handler that has logged a user in or out.
         self.has_unresolved_credentials || may_differ_inside || self.differs_in(&self.request)
     }
 
-    /// After a logout, a closure that expects a user panics. The request must still be served.
+    /// Whether `request` now yields another tenant than at the lookup. After a logout, a closure that expects a user panics.
+    /// The request must still be served, so a panic counts as a difference.
     fn differs_in(&self, request: &Parts) -> bool {
         let Some(tenant_of) = &self.receipts.tenant else { return false };
         catch_unwind(AssertUnwindSafe(|| tenant_of(request) != self.tenant)).unwrap_or(true)

@@ -50,6 +50,8 @@ impl StoredResponse {
         }
     }
 
+    /// Returns the response that this retry may see. An unbound response is refused if the request has credentials that
+    /// were not resolved to a tenant, because it could then belong to another user with the same key.
     pub(super) fn for_caller(self, scope: &KeyScope) -> Result<StoredResponse, Problem> {
         match self.bound {
             Some(bound) if bound.caller == scope.caller() => Ok(bound.response),

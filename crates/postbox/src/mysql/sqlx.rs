@@ -70,6 +70,9 @@ impl Outbox {
 
         for statement in self.statements(event)? {
             let result = execute(tx, statement.sql, &statement.parameters).await.map_err(|e| self.error(ACTION, e))?;
+
+            // The update that records `aggregate_seq` matches no row if the aggregate already has that number or a greater
+            // one. The server sees no error in that, so this reports the SQLSTATE of a duplicate key.
             if let Some(problem) = statement.unchanged_error
                 && result.rows_affected() == 0
             {
@@ -96,6 +99,8 @@ impl Outbox {
         let failed = |error| self.error("cannot allocate a sequence number", error);
         let table = format!("{}.outbox_sequence", self.database);
 
+        // `drawn` is the last allocated number, and `published` the greatest that an event has used. A caller may choose
+        // its own numbers, so `published` can be ahead. `KEY` is the SQL that hashes the aggregate's type and id.
         let allocate = format!(
             "INSERT INTO {table} (aggregate_key, drawn) \
              VALUES ({KEY}, 1) \
@@ -104,6 +109,7 @@ impl Outbox {
         let key = [aggregate(aggregate_type, aggregate_id)];
         execute(tx, allocate, &key).await.map_err(failed)?;
 
+        // MySQL has no `RETURNING`. The row is still locked, so this reads the number that was just allocated.
         let read = format!("SELECT drawn FROM {table} WHERE aggregate_key = {KEY} FOR UPDATE");
         let row = query(tx, read, &key).fetch_one(&mut **tx).await.map_err(failed)?;
         ::sqlx::Row::try_get(&row, 0).map_err(failed)
@@ -154,6 +160,6 @@ fn query(
         };
     }
 
-    // Cache the statement only if the application caches its own, as on PostgreSQL.
+    // Cache the statement only if the application caches its own, because cached statements can fail behind a pooler.
     query.persistent(tx.cached_statements_size() > 0)
 }

@@ -47,7 +47,8 @@ impl Outbox {
         let key = || aggregate(&event.aggregate_type, &event.aggregate_id);
         let mut statements = Vec::new();
 
-        // The lock comes before the INSERT, so that the aggregate's ids are allocated in commit order.
+        // This upsert only locks the aggregate's row, so `drawn`, the last allocated sequence number, keeps its
+        // value. The lock comes before the event's INSERT, so that the aggregate's ids are allocated in commit order.
         if event.ordered || event.aggregate_seq.is_some() {
             statements.push(Statement {
                 sql: format!(
@@ -60,6 +61,7 @@ impl Outbox {
             });
         }
 
+        // The column `published` is the highest `aggregate_seq` that was written to the outbox, whether delivered or not.
         if let seq @ Some(_) = event.aggregate_seq {
             statements.push(Statement {
                 sql: format!(
@@ -80,9 +82,12 @@ impl Outbox {
     }
 
     fn insert<'a>(&self, event: &'a Event) -> Result<Statement<'a>, EventError> {
+        // Without a delay, `micros` is `None`, which makes the whole expression for `available_at` NULL.
         let Availability { micros, is_relative } = event.availability()?;
         let start = if is_relative { "utc_timestamp(6)" } else { "TIMESTAMP '1970-01-01 00:00:00.000000'" };
-        // A time after the year 9999 would become NULL in a lax sql_mode, and the event would be delivered at once.
+
+        // `least` caps the time. After the year 9999 it would become NULL in a lax sql_mode, and the event would be
+        // sent at once.
         let sql = format!(
             "INSERT INTO {}.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, \
              payload, payload_binary, content_type, headers, destination, available_at) \

@@ -113,6 +113,7 @@ impl Inbox {
         }
 
         let last = self.position(tx, aggregate_type, aggregate_id)?;
+        // Another id under the same number is a different event, which would be lost if it counted as a duplicate.
         if last.seq == seq
             && let Some(other) = &last.event_id
             && !other.eq_ignore_ascii_case(&id)
@@ -187,6 +188,7 @@ impl Inbox {
     }
 
     fn map_error(&self, e: ::rusqlite::Error) -> DatabaseError {
+        // "inbox" is the part of the schema that the error's hint names if a table is missing.
         database_error(&format!("cannot update the inbox of consumer {}", self.consumer), "inbox", e)
     }
 }

@@ -87,11 +87,13 @@ impl Receipt {
         if hash != self.request_hash {
             return Err(ReceiptError::Reused);
         }
+        // With only one writer, this cannot be a request that another transaction is still working on.
         if response.is_none() {
             let text = format!(
                 "request {} was committed without a response; hint: call `finish` before committing",
                 self.operation
             );
+            // There is no SQLSTATE and no driver error, so the text is both the message and its source.
             return Err(DatabaseError::new(None, text.clone(), text).into());
         }
         Ok(response)
@@ -121,6 +123,7 @@ impl Receipt {
     }
 
     fn map_error(&self, e: ::rusqlite::Error) -> ReceiptError {
+        // If the table is missing, the hint names `requests` as the part that `postbox migrate` must install.
         database_error(&format!("cannot record request {}", self.operation), "requests", e).into()
     }
 }

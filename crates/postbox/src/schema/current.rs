@@ -1,4 +1,7 @@
 //! The files that define the newest version of each part, in an order in which they can run.
+//!
+//! A part is a group of tables and routines that is installed and versioned on its own, such as the outbox or the inbox.
+//! These files state the result of all of a part's migrations.
 
 /// A part's name, and the text of its files.
 pub type Files = (&'static str, &'static [&'static str]);

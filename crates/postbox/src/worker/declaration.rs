@@ -57,11 +57,12 @@ impl Declaration {
         self.with("dead_blocks", blocks)
     }
 
-    /// Returns `None` if there is no list.
+    /// Whether the list has this type. Returns `None` for `all_types`, which has no list.
     pub(super) fn lists(&self, event_type: &str) -> Option<bool> {
         self.event_types.as_ref().map(|listed| listed.contains(event_type))
     }
 
+    /// `external` has the handlers without a transaction. The `worker` id makes the declaration last while that worker runs.
     pub(super) fn to_json(&self, worker: Uuid, external: &External) -> String {
         let external_types = external.by_type.keys().cloned().collect();
         let event_types = self.event_types.as_ref().map(|listed| Value::from_iter(listed | &external_types));

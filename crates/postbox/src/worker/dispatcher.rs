@@ -2,6 +2,9 @@
 //!
 //! One database call does both. It also reports the handlers that have succeeded without a transaction, and learns which
 //! leases are lost. `pacing` decides when the next call is due.
+//!
+//! A *slot* runs one handler at a time. `run.held()` has the worker's leases, which are running or wait for a slot. Its list
+//! `done` has those that succeeded without a transaction, until the database knows that.
 
 use super::held::WAIT_MAX;
 use super::legacy::Fallback;
@@ -16,6 +19,7 @@ const LEASES_MAX: usize = 10_000;
 /// The SQLSTATE for a consumer that does not exist.
 const UNKNOWN_CONSUMER: &str = "PB011";
 
+/// How long the worker runs: until it is told to stop, or until no event is due, as in tests and cron jobs.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Until {
     Stopped,
@@ -29,6 +33,7 @@ pub(super) struct Dispatcher<'a, DB: QueueDatabase> {
     must_declare: bool,
     /// When the slow handlers were last reported.
     checked_at: Instant,
+    /// Makes the call, with older SQL routines if the queue has not been migrated.
     fallback: Fallback,
 }
 
@@ -66,12 +71,15 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         self.leave().await;
     }
 
+    /// Reports the last completions in a call that requests no lease, and then leaves the queue.
     async fn leave(&mut self) {
         let has_completions = !self.run.held().done.is_empty();
         if has_completions && let Err(error) = self.call(0, false).await {
             tracing::warn!(%error, "could not report the last completions");
         }
 
+        // Leaving returns all leases except those still in `done`, whose handlers have already succeeded. The queue's first
+        // schema version has no routine for leaving.
         let done = self.run.held().done.clone();
         if self.fallback.version != Version::First
             && let Err(error) = self.run.queue.leave(&done).await
@@ -87,6 +95,8 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         let wait_max = if run.is_stopping() { Duration::ZERO } else { WAIT_MAX };
         let has_dropped = run.held().drop_waiting(wait_max, now);
 
+        // The next call omits the dropped leases, which frees them for other workers. It requests none, because
+        // it could get the same events back.
         let may_take = !has_dropped && !run.is_stopping();
         let wanted = if may_take { run.held().wanted(run.queue.settings.concurrency, now) } else { 0 };
         let is_heartbeat_due = now - self.answered_at >= HEARTBEAT;
@@ -94,6 +104,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
             return Ok(false);
         }
 
+        // Only an idle worker asks whether the queue is drained, because finishing a lease can make further events due.
         let is_idle = may_take && run.held().len() == 0;
         let reply = self.call(wanted.min(LEASES_MAX), self.until == Until::Empty && is_idle).await?;
         if reply.status.is_drained {
@@ -119,7 +130,9 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         let reply = Box::pin(self.fallback.dispatch(run, &request)).await?;
 
         self.answered_at = Instant::now();
+        // No other worker can take the leases before this time. The database renewed them after `began`, so it errs early.
         run.safe_until.send_replace(began + Duration::from_millis(reply.status.lease_ms));
+        // Completions that were added during the call stay for the next one.
         run.held().done.drain(..request.report.done.len());
         run.held().lose(&reply.status.lost);
         Ok(reply)
@@ -130,6 +143,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         let strict = self.run.queue.settings.is_strict;
         let mut report = Report { done: held.done.clone(), until_empty, strict, ..Report::default() };
 
+        // Once per heartbeat, ask whether the worker still has the leases of its slow handlers, which are the watched ones.
         if now - self.checked_at >= HEARTBEAT {
             self.checked_at = now;
             report.with_transaction = held.watched(true);
@@ -140,7 +154,9 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
     fn handle_error(&mut self, error: Error) {
         let settings = &self.run.queue.settings;
+        // The worker's own handlers may be using all connections, which is no outage.
         let is_pool_busy = matches!(error, Error::PoolTimedOut) && self.run.held().len() > 0;
+        // A run until empty must end, so it gives up after an outage as long as the statement timeout.
         let is_overdue = self.until == Until::Empty && self.answered_at.elapsed() >= settings.statement_timeout;
         let is_removed = settings.declaration.is_some() && has_sqlstate(&error, &[UNKNOWN_CONSUMER]);
 

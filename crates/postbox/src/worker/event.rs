@@ -119,6 +119,7 @@ impl HandlerError {
     /// `FILE:LINE:COLUMN` of the `?` or the call that made this error, unless the worker itself made it.
     pub(super) fn location(&self) -> Option<String> {
         let location = self.location?;
+        // The worker's own code is in this file's directory. A location there would not point to the user's handler.
         let is_own = Path::new(location.file()).parent() == Path::new(file!()).parent();
         if is_own { None } else { Some(location.to_string()) }
     }
@@ -127,6 +128,7 @@ impl HandlerError {
         self.kind
     }
 
+    /// Replaces the kind, which tells the SQL function `fail_lease` how to treat the failure.
     pub(super) fn with(self, kind: Kind) -> HandlerError {
         HandlerError { kind, ..self }
     }
@@ -136,7 +138,8 @@ impl HandlerError {
         format!("the handler panicked: {}", text.unwrap_or("no message")).into()
     }
 
-    /// The first of the causes that comes from the server.
+    /// The first of the causes that comes from the database server. The worker needs its error code, for example to tell
+    /// whether the server has rolled the transaction back.
     pub(super) fn database_cause(&self) -> Option<&::sqlx::Error> {
         let causes = std::iter::successors(Some(&*self.cause as &(dyn Error + 'static)), |error| (*error).source());
         causes

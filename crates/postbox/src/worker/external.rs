@@ -1,5 +1,6 @@
 //! A worker's handlers without a transaction, by event type. They are called external because they serve calls to other
-//! systems, such as mail. A slot looks here first, and otherwise runs the main handler in a transaction.
+//! systems, such as mail. A slot, which runs one lease at a time, looks here first. If the type is not listed, it runs the
+//! main handler in a transaction.
 
 use super::{HandlerError, QueuedEvent};
 use futures_util::future::BoxFuture;

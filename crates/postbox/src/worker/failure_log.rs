@@ -1,4 +1,4 @@
-//! Logs the failures that the slots have recorded, and summarizes repeats. The caller passes the time in.
+//! Logs the failures of a worker's handlers, and summarizes repeats. The caller passes the time in.
 //!
 //! Failures are *similar* if they share the event type, the error's location, the outcome, and the message apart from words
 //! with digits. The first three in a minute are logged, and one line counts the rest when the minute or the worker ends.
@@ -17,6 +17,7 @@ pub(super) struct Entry<'a> {
     /// The events of the lease, of which there is at least one.
     pub(super) events: &'a [QueuedEvent],
     pub(super) message: String,
+    /// The place in the handler's source code that made the error.
     pub(super) location: Option<String>,
     pub(super) is_dead: bool,
 }
@@ -44,6 +45,7 @@ pub(super) struct FailureLog {
 
 impl FailureLog {
     pub(super) fn new(consumer: &str) -> FailureLog {
+        // The hint must be safe to paste into a shell, so a name that needs quotes or looks like an option is left out.
         let is_plain = consumer.chars().all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c));
         let name = if is_plain && !consumer.starts_with('-') { consumer } else { "NAME" };
         let hint = format!("hint: fix the cause, and run `postbox events retry --consumer {name}`");
@@ -78,6 +80,7 @@ impl FailureLog {
             is_dead: entry.is_dead,
             event_type: one_line(&entry.events[0].event_type),
             location: entry.location.clone(),
+            // Words with digits, such as ids, would give each event a group of its own.
             pattern: message.split(' ').filter(|word| !word.bytes().any(|byte| byte.is_ascii_digit())).collect(),
         };
 
@@ -141,6 +144,7 @@ impl Drop for FailureLog {
 
 /// Shortens a user's text, and keeps it from starting a log line of its own.
 pub(super) fn one_line(text: &str) -> String {
+    // The ranges are Unicode's line and paragraph separators, and the bidirectional controls that reorder displayed text.
     let breaks_line = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
     text.chars().take(TEXT_CHARS_MAX).map(|c| if breaks_line(c) { ' ' } else { c }).collect()
 }
@@ -182,6 +186,7 @@ mod tests {
         for length in 1..=500 {
             fail(&mut log, "placed", &"x".repeat(length), false, now);
         }
+        // The additional group collects all failures beyond the limit.
         assert_eq!(log.groups.len(), GROUPS_MAX + 1);
 
         for length in 1..=500 {

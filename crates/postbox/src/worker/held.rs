@@ -2,6 +2,8 @@
 //!
 //! The dispatcher adds each lease as *waiting*, and it is *running* once a slot has started it. The lease of a slow handler
 //! is also *watched*: the dispatcher asks the database whether the worker still has it.
+//!
+//! A slot runs one handler at a time. `Held` is unrelated to the relay's held events.
 
 use super::protocol::{Lease, Version};
 use std::collections::{BTreeMap, VecDeque};
@@ -56,6 +58,7 @@ impl Held {
         receiver
     }
 
+    /// The leases whose slow handlers still run. The dispatcher reports those with and without a transaction separately.
     pub(super) fn watched(&self, has_transaction: bool) -> Vec<String> {
         let running = self.watched.iter().filter(|(_, watch)| !watch.lost.is_closed());
         running.filter(|(_, watch)| watch.has_transaction == has_transaction).map(|(id, _)| id.clone()).collect()
@@ -68,7 +71,8 @@ impl Held {
         }
     }
 
-    /// Drops the leases that have waited for `limit`, and returns whether there were any. Those from `take` cannot be
+    /// Drops the leases that have waited for `limit`, and returns whether there were any. Their absence from the next
+    /// `dispatch` returns them to the queue. Leases of `Version::First` come from the older routine `take`. They cannot be
     /// returned in this way, and always have a free slot.
     pub(super) fn drop_waiting(&mut self, limit: Duration, now: Instant) -> bool {
         let before = self.waiting.len();
@@ -89,7 +93,7 @@ impl Held {
         (concurrency + prefetch).saturating_sub(self.len())
     }
 
-    /// The argument `held` of `dispatch`.
+    /// The argument `held` of `dispatch`: for each lease, the milliseconds that it has run, or `null` while it waits.
     pub(super) fn to_json(&self, now: Instant) -> String {
         let waiting = self.waiting.iter().map(|(lease, _)| (&lease.id, None));
         let running = self.running.iter().map(|(id, since)| (id, Some((now - *since).as_millis())));

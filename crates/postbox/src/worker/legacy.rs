@@ -1,7 +1,8 @@
 //! Stands in for `dispatch_leases` and `fail_lease` on a queue that has not been migrated.
 //!
-//! The dispatcher and the slots always call through this module. It tries the current routine, and falls back to those of
-//! an older [`Version`].
+//! The dispatcher, which takes leases, and the slots, which run their handlers, always call through this module. It tries
+//! the current routine, and falls back to those of an older [`Version`]: `Guarded` for versions 2 to 4 of the queue's
+//! schema, and then `First` for version 1.
 
 use super::protocol::{
     Failure, Kind, Lease, QueueDatabase, Reply, Request, Status, Verdict, Version, is_routine_unavailable,
@@ -20,6 +21,7 @@ const CONFLICT_DELAY: Duration = Duration::from_millis(20);
 // SQLSTATEs.
 const SERIALIZATION_FAILURE: &str = "40001";
 const DEADLOCK_DETECTED: &str = "40P01";
+/// postbox's own code for a handler that has ended its transaction itself.
 const TRANSACTION_ENDED: &str = "PB014";
 
 /// Remembers which routines the queue has.
@@ -41,6 +43,8 @@ impl Fallback {
     ) -> Result<Reply, Error> {
         if self.version == Version::Current || self.checked_at.elapsed() >= MIGRATION_CHECK {
             match run.queue.dispatch(request).await {
+                // `external` has the handlers that run without a transaction. A worker with such a handler needs the
+                // current routines.
                 Err(error) if is_routine_unavailable::<DB>(&error) && run.queue.settings.external.is_empty() => {}
                 Err(error) => return Err(error),
                 Ok(reply) => {
@@ -68,11 +72,13 @@ impl Fallback {
     }
 }
 
+/// Takes leases from a `Guarded` queue. Its routine reports no status, so separate calls fill that in.
 async fn dispatch<DB: QueueDatabase>(queue: &Queue<DB>, request: &Request) -> Result<Reply, Error> {
     let schema = &queue.settings.schema;
     let call = format!("{schema}.dispatch({})", queue.dispatch_arguments(request));
     let mut reply = queue.lease(&call, Version::Guarded).await?;
 
+    // These leases have a running handler. One is lost if its transaction was rolled back, or if the lease was ended.
     for lease in &request.report.with_transaction {
         // A failed check must not lose the new leases. The next dispatch reports an outage.
         match queue.query_bool(format!("CALL {schema}.check_lease({})", DB::literal(lease))).await {
@@ -100,6 +106,7 @@ async fn take<DB: QueueDatabase>(run: &Run<DB>, request: &Request) -> Result<Rep
     let call = format!("{}.take({}, {})", settings.schema, run.queue.consumer, settings.batch);
     let mut reply = run.queue.lease(&call, Version::First).await?;
     if reply.leases.is_empty() {
+        // This version has no routine `is_drained`. A worker that runs until the queue is empty stops when it gets no lease.
         reply.status.is_drained = request.report.until_empty;
     } else {
         run.wake.notify_one(); // further slots may be free
@@ -126,6 +133,7 @@ pub(super) async fn fail<DB: QueueDatabase>(
     let kind = classify(failure);
     let seconds = kind.delay().unwrap_or_default().as_secs_f64();
 
+    // On PostgreSQL, this prefix selects READ COMMITTED. The procedure `end_lease` does that itself.
     let own = DB::OWN_TRANSACTION;
     let sql = match (lease.version, kind) {
         (Version::First, Kind::Later(_)) => format!("{own} SELECT {schema}.defer({id}, {seconds}, {reason})"),
@@ -138,7 +146,9 @@ pub(super) async fn fail<DB: QueueDatabase>(
     let is_plain_failure = lease.version == Version::First && kind.delay().is_none();
     let outcome = if is_plain_failure { "failed" } else { kind.outcome() };
 
-    // A last attempt is not recognized here, because only the database knows the retry policy.
+    // `ended` means that the handler ended its transaction, which makes all events of the lease dead. A permanent error
+    // identifies its event only if the lease has no other. A last attempt is not recognized here, because only the database
+    // knows the retry policy.
     let is_dead = outcome == "ended" || (outcome == "dead" && lease.events.len() == 1);
     Ok(Verdict { outcome: outcome.into(), note: None, is_dead })
 }

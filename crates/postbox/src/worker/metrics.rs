@@ -23,6 +23,8 @@ impl Durations {
             meter.f64_histogram("messaging.process.duration").with_unit("s").with_boundaries(BOUNDARIES.into()).build()
         });
 
+        // "interrupted" is recorded only if the handler never returns. Otherwise, an error is labelled with its outcome for
+        // the event, such as "failed", "dead" or "deferred".
         let mut timer = Timer { histogram, consumer, started: Instant::now(), error: Some("interrupted") };
         let result = handler.await;
         timer.error = result.as_ref().err().map(|error| error.kind().outcome());

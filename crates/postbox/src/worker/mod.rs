@@ -243,15 +243,18 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), DatabaseError> {
         let mut settings = self.settings.clone();
+        // `external` has the handlers without a transaction.
         if settings.batch > 1 && !settings.external.is_empty() {
             let problem = "a handler without a transaction cannot run in a batch; hint: remove `Worker::batch`";
             tracing::error!(error = problem, "the worker stops");
+            // PB012 is the SQLSTATE with which the queue's routines refuse an invalid argument.
             return Err(DatabaseError::new(Some("PB012".into()), problem, problem));
         }
 
         let permits = TransactionPermits::of(&self.pool);
         if settings.external.is_empty() {
-            // A slot without a connection would hold a lease that another worker could use.
+            // A slot without a connection would hold a lease that another worker could use. Handlers without a transaction
+            // need no connection, so the pool does not limit a worker that has some.
             settings.concurrency = permits.limit(settings.concurrency);
         }
 
@@ -269,6 +272,7 @@ impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
         }
 
         drop(slots);
+        // `done` has the leases that succeeded without a transaction, until the dispatcher has reported them.
         for lease in &run.held().done {
             tracing::warn!(%consumer, %lease, "a handler's success was not recorded, so its event will run again");
         }

@@ -6,25 +6,30 @@ use ::sqlx::mysql::MySqlDatabaseError;
 use ::sqlx::{Error, MySql, MySqlPool, Row};
 use tokio::sync::Notify;
 
-/// After a deadlock, each further statement of the handler would otherwise commit by itself.
+/// A deadlock rolls back the whole transaction. With autocommit, each further statement of the handler would then commit
+/// by itself. `RESET` restores the saved setting once the transaction has ended.
 const SUSPEND_AUTOCOMMIT: &str = "SET @postbox_autocommit = @@autocommit, autocommit = 0";
 
 impl QueueDatabase for MySql {}
 
 impl Protocol for MySql {
     const CALL: &str = "CALL";
+    /// Only PostgreSQL needs this prefix, with which it sets the isolation level of a call.
     const OWN_TRANSACTION: &str = "";
     const RESET: Option<&str> = Some("SET autocommit = @postbox_autocommit");
+    /// An outbox row has its payload in either the binary column or the text column.
     const PAYLOAD_AND_DELAY: &str = "
         coalesce(payload_binary, CAST(payload AS BINARY)) AS payload,
         timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us";
 
+    // The methods that run a query and read its columns are the same for both databases.
     row_methods!();
 
     fn quote(name: &str) -> String {
         format!("`{}`", name.replace('`', "``"))
     }
 
+    /// Hexadecimal needs no escaping, so it means the same with every `sql_mode` and connection character set.
     fn literal(text: &str) -> String {
         format!("_utf8mb4 X'{}'", hex::encode(text))
     }
@@ -35,6 +40,8 @@ impl Protocol for MySql {
 
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         match version {
+            // The queue's first schema version has no `begin_lease`. `complete` marks the events as applied before the
+            // handler runs, which takes effect only if the handler's transaction commits.
             Version::First => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; SELECT {schema}.complete({lease})"),
             _ => format!("{SUSPEND_AUTOCOMMIT}; BEGIN; CALL {schema}.begin_lease({lease})"),
         }
@@ -65,6 +72,7 @@ impl Protocol for MySql {
         leased_rows::<Self>(rows)
     }
 
+    /// Never wakes the worker, which finds new events by polling.
     async fn listen(_: &MySqlPool, _: &str, _: &Notify) {
         std::future::pending().await
     }

@@ -22,6 +22,8 @@ impl Pacing {
         self.pause = IDLE_MIN;
     }
 
+    /// `since_answer` is the time since the database last answered a call. It can span several waits, because a
+    /// dispatcher that wants no events skips its calls until the heartbeat is due.
     pub(super) fn found_nothing(&mut self, since_answer: Duration) {
         let until_heartbeat = HEARTBEAT.saturating_sub(since_answer).max(IDLE_MIN);
         self.pause = (self.pause * 2).min(self.poll_interval).min(until_heartbeat);
@@ -69,6 +71,8 @@ mod tests {
     #[test]
     fn calls_are_in_proportion_to_the_events() {
         let calls = [0, 2, 20, 200].map(|rate| calls_per_second(rate, Duration::from_millis(500)));
+        // An idle worker calls once per poll interval. An event causes a call when it arrives and when it is finished.
+        // Further calls follow after waits of 20, 40, 80 and 160 ms, until the next event. That makes 6, 3 and 2 per event.
         assert_eq!(calls, [2, 12, 60, 400]);
     }
 

@@ -1,5 +1,5 @@
 //! Limits the transactions of all workers on one pool, so that a connection stays free for heartbeats and for the
-//! handlers' reads. A slot holds one permit for the length of its transaction.
+//! handlers' reads. A slot, one of a worker's concurrent handler loops, holds one permit for the length of its transaction.
 
 use ::sqlx::{Database, Pool};
 use std::collections::BTreeMap;
@@ -45,6 +45,7 @@ impl TransactionPermits {
     }
 
     pub(super) async fn acquire(&self) -> SemaphorePermit<'_> {
+        // Each worker's concurrency can pass `limit`, while their sum still exceeds the pool.
         if !self.is_free() {
             self.warn();
         }

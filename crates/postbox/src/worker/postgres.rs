@@ -1,5 +1,8 @@
 //! The queue's protocol on PostgreSQL. Each step is one round trip without a prepared statement, so it works through a
 //! pooler in transaction mode, and whatever the default isolation level is.
+//!
+//! `Version::First` is the queue's first schema, where `take` returns rows and `complete` runs before the handler, in its
+//! transaction. Later schemas return one JSON array, and the handler runs between `begin_lease` and `finish_lease`.
 
 use super::QueuedEvent;
 use super::protocol::sealed::Protocol;
@@ -26,6 +29,7 @@ impl Protocol for Postgres {
         crate::schema::quote(name)
     }
 
+    /// An `E` string has the same meaning whatever `standard_conforming_strings` is.
     fn literal(text: &str) -> String {
         format!("E'{}'", text.replace('\\', r"\\").replace('\'', "''"))
     }
@@ -38,11 +42,13 @@ impl Protocol for Postgres {
     fn begin_sql(schema: &str, lease: &str, version: Version) -> String {
         let lock = match version {
             Version::First => format!("SELECT {schema}.complete({lease})"),
+            // After a failure, the worker rolls back to the savepoint. If it is gone, the handler has ended the transaction.
             _ => format!("SELECT {schema}.begin_lease({lease}); SAVEPOINT postbox_handler"),
         };
         format!("BEGIN; COMMIT; BEGIN; {lock}")
     }
 
+    /// First restores the role that `begin_lease` saved, because the handler may have changed to one that cannot finish.
     fn finish_sql(schema: &str, lease: &str) -> String {
         format!(
             "SELECT set_config('role', current_setting('postbox.role'), true)
@@ -53,6 +59,7 @@ impl Protocol for Postgres {
 
     fn lease_sql(call: &str, version: Version) -> String {
         match version {
+            // An unprepared query returns text, in which sqlx decodes `bytea` only from the hex format.
             Version::First => format!("{} SET LOCAL bytea_output = hex; SELECT * FROM {call}", Self::OWN_TRANSACTION),
             _ => format!("CALL {call}"),
         }

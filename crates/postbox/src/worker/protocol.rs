@@ -65,13 +65,18 @@ pub(super) struct Request {
     pub(super) report: Report,
 }
 
-/// What the worker reports with each call. The SQL comment of `dispatch_leases` explains these fields and [`Status`].
+/// What the worker reports with each call of `dispatch_leases`. The lists hold the ids of leases.
 #[derive(Default, serde::Serialize)]
 pub(super) struct Report {
+    /// The handlers have succeeded without a transaction, so the call completes these leases.
     pub(super) done: Vec<String>,
+    /// Running leases, which are lost if their transaction is gone.
     pub(super) with_transaction: Vec<String>,
+    /// Running leases, which are lost if they have ended.
     pub(super) without_transaction: Vec<String>,
+    /// Asks for `Status::is_drained`.
     pub(super) until_empty: bool,
+    /// Refuses a handler's own commit, whatever the consumer's policy is.
     pub(super) strict: bool,
 }
 
@@ -82,20 +87,28 @@ pub(super) struct Reply {
 
 #[derive(Default, serde::Deserialize)]
 pub(super) struct Status {
+    /// The running leases of the report that the worker no longer holds.
     pub(super) lost: Vec<String>,
     pub(super) is_drained: bool,
+    /// How long the worker's leases are safe without another call.
     pub(super) lease_ms: u64,
 }
 
-/// Why a lease has failed. The comment of `fail_lease` explains each.
+/// Why a lease has failed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Kind {
+    /// The handler never began, so the events use no attempt.
     NotBegun,
+    /// The handler ended its transaction itself.
     Ended,
+    /// The handler asked to run again after this delay.
     Later(Duration),
     Permanent,
+    /// The worker has no handler for the event.
     Unhandled,
+    /// Any other failure of a handler with a transaction.
     Error,
+    /// Any other failure of a handler without a transaction.
     External,
 }
 
@@ -130,7 +143,9 @@ impl Kind {
 /// The arguments of `fail_lease`.
 pub(super) struct Failure {
     pub(super) kind: Kind,
+    /// The SQLSTATE, or empty.
     pub(super) code: String,
+    /// MySQL's error number, or 0.
     pub(super) number: u16,
     pub(super) reason: String,
 }
@@ -156,6 +171,7 @@ fn reason_of(error: &HandlerError) -> String {
     let frame = error.location().map(|location| format!("\n    at {location}")).unwrap_or_default();
     let room = REASON_CHARS_MAX.saturating_sub(frame.len());
 
+    // PostgreSQL cannot store a NUL character in text.
     let message = error.to_string().replace('\0', "\\0");
     message.chars().take(room).chain(frame.chars()).collect()
 }
@@ -176,7 +192,7 @@ pub(super) mod sealed {
     pub trait Protocol: Database {
         /// Calls a routine that is a function on PostgreSQL and a procedure on MySQL.
         const CALL: &str;
-        /// Goes before a function that runs in a transaction of its own.
+        /// Goes before a function that runs in a transaction of its own, to set the isolation level on PostgreSQL.
         const OWN_TRANSACTION: &str;
         /// Undoes what `begin_sql` has set for the session, once the transaction has ended.
         const RESET: Option<&str> = None;
@@ -237,7 +253,7 @@ pub(super) fn has_sqlstate(error: &Error, prefixes: &[&str]) -> bool {
     state.is_some_and(|state| prefixes.iter().any(|prefix| state.starts_with(prefix)))
 }
 
-/// Whether a routine or a savepoint does not exist.
+/// Whether a routine (42883) or a savepoint (3B001) does not exist. With 25P01, the savepoint's whole transaction is gone.
 pub(super) fn is_missing<DB: QueueDatabase>(error: &Error) -> bool {
     has_sqlstate(error, &["42883", "3B001", "25P01"]) || DB::number(error) == DOES_NOT_EXIST
 }
@@ -255,6 +271,7 @@ pub(super) fn rolls_back_transaction(number: u16) -> bool {
 /// Whether waiting cannot help. Class 42 is a missing object or privilege, 3F a missing schema, and 2D a connection that
 /// came from the pool inside a transaction.
 pub(super) fn is_fatal<DB: QueueDatabase>(error: &Error) -> bool {
+    // PB010 stands for a call in the wrong transaction, PB011 for an unknown consumer, and PB012 for a bad argument.
     let is_misconfigured = has_sqlstate(error, &["42", "3F", "2D", "PB010", "PB011", "PB012"]);
     // MySQL reports its resource limits in class 42 too, although they are temporary.
     let is_at_limit = LIMITS.contains(&DB::number(error));

@@ -46,6 +46,8 @@ impl<DB: QueueDatabase> Queue<DB> {
         self.lease(&call, Version::Current).await
     }
 
+    /// The arguments that `dispatch_leases` shares with the `dispatch` of older schemas. `held` lists the leases that the
+    /// worker still has, and `max` is the number of new ones that it asks for.
     pub(super) fn dispatch_arguments(&self, request: &Request) -> String {
         let Queue { consumer, worker, settings: Settings { name, concurrency, batch, .. }, .. } = self;
         let name = DB::literal(name);
@@ -54,6 +56,8 @@ impl<DB: QueueDatabase> Queue<DB> {
         format!("{consumer}, {worker}, {name}, {concurrency}, {held}, {}, {batch}", request.max)
     }
 
+    /// Ends a failed lease. The routine decides what becomes of its events, given the failure's kind, its SQLSTATE (`code`)
+    /// and MySQL's error `number`.
     pub(super) async fn fail(&self, lease: &Lease, failure: &Failure) -> Result<Verdict, Error> {
         let schema = &self.settings.schema;
         let id = DB::literal(&lease.id);
@@ -73,7 +77,11 @@ impl<DB: QueueDatabase> Queue<DB> {
     }
 
     /// Returns all of the worker's leases to the queue, apart from those that are `done`.
+    ///
+    /// Those have succeeded without a transaction, but could not be reported. Returning them would repeat their handlers
+    /// at once.
     pub(super) async fn leave(&self, done: &[String]) -> Result<(), Error> {
+        // `held` maps each lease to the milliseconds for which it has run. A null would mean that it has not begun.
         let held = serde_json::Value::from_iter(done.iter().map(|lease| (lease, 0)));
         let held = DB::literal(&held.to_string());
 
@@ -92,6 +100,7 @@ impl<DB: QueueDatabase> Queue<DB> {
     pub(super) async fn lease(&self, call: &str, version: Version) -> Result<Reply, Error> {
         let rows = self.query(DB::lease_sql(call, version), self.settings.statement_timeout).await?;
 
+        // Only the current schema's routine returns a status.
         // There is no status if the consumer was removed during the call. The next call reports that.
         let status = match rows.first() {
             Some(row) if version == Version::Current => DB::text(row, "status")?,
@@ -120,7 +129,8 @@ impl<DB: QueueDatabase> Queue<DB> {
     }
 }
 
-/// A connection of the pool, which is closed unless it is given back.
+/// A connection of the pool, which is closed unless it is given back. After a timeout or a cancellation, it may still have a
+/// running statement or an open transaction.
 pub(super) struct Borrowed<DB: QueueDatabase> {
     connection: Option<PoolConnection<DB>>,
     timeout: Duration,

@@ -1,4 +1,7 @@
 //! The state that the dispatcher and the slots share during one run of a worker, and the phases of its shutdown.
+//!
+//! The dispatcher takes leases from the database, and adds them to `held`, which is unrelated to the relay's held events.
+//! A slot takes one lease at a time from there, and runs the handler.
 
 use super::failure_log::FailureLog;
 use super::held::Held;
@@ -25,10 +28,11 @@ pub(super) enum Phase {
 
 pub(super) struct Run<DB: QueueDatabase> {
     pub(super) queue: Queue<DB>,
+    /// Limits the handlers' transactions, so that the pool keeps a connection free for heartbeats.
     pub(super) permits: TransactionPermits,
     /// Until then, no other worker can take this one's leases.
     pub(super) safe_until: watch::Sender<Instant>,
-    /// Each slot has a receiver while it applies a lease.
+    /// Each slot subscribes to this channel while it applies a lease, so it is closed exactly when all slots are idle.
     pub(super) busy: watch::Sender<()>,
     /// Wakes the dispatcher.
     pub(super) wake: Notify,
@@ -71,8 +75,10 @@ impl<DB: QueueDatabase> Run<DB> {
 
     pub(super) async fn next_lease(&self) -> Lease {
         loop {
+            // Created before the check below, so that a lease that is added in between still wakes this slot.
             let added = self.added.notified();
             if self.is_stopping() {
+                // Zero drops leases however briefly they have waited. The next `dispatch` returns them to the queue.
                 self.held().drop_waiting(Duration::ZERO, Instant::now());
             }
             if let Some(lease) = self.held().start(Instant::now()) {
@@ -104,6 +110,7 @@ impl<DB: QueueDatabase> Run<DB> {
     pub(super) fn fail(&self, error: ::sqlx::Error) {
         self.failure.get_or_init(|| {
             let action = format!("cannot take events of consumer {}", self.queue.settings.consumer);
+            // A missing SQL routine means that the queue's schema needs a migration.
             let is_outdated = is_missing::<DB>(&error);
             let error = crate::sqlx::error_of(error);
             let error = if is_outdated { error.outdated(action, "queue") } else { error.context(action, "queue") };
@@ -129,6 +136,7 @@ impl<DB: QueueDatabase> Run<DB> {
         }
         self.enter(Phase::Cancelling);
 
+        // Normally the dispatcher finishes during this sleep, and the caller then drops this future.
         tokio::time::sleep(CLEANUP_MAX).await;
         tracing::warn!("the database did not answer during the shutdown; the worker's leases will expire");
     }

@@ -8,7 +8,9 @@ use std::time::Duration;
 pub(super) struct Settings {
     pub(super) consumer: String,
     pub(super) declaration: Option<Declaration>,
+    /// The handlers that run without a transaction, by event type.
     pub(super) external: External,
+    /// Whether the database refuses a handler's own commit, whatever the consumer's policy is.
     pub(super) is_strict: bool,
     /// The schema as a quoted identifier.
     pub(super) schema: String,
@@ -17,6 +19,7 @@ pub(super) struct Settings {
     pub(super) batch: usize,
     pub(super) poll_interval: Duration,
     pub(super) listens: bool,
+    /// The limit for one transaction's handlers. Here and in `shutdown_timeout`, `Duration::MAX` means no limit.
     pub(super) timeout: Duration,
     pub(super) warn_after: Duration,
     pub(super) statement_timeout: Duration,

@@ -31,9 +31,11 @@ pub(super) async fn work<DB: QueueDatabase>(
 ) -> Infallible {
     loop {
         let lease = run.next_lease().await;
+        // `external` has the handlers without a transaction. They rule out batches, so the first event decides.
         let has_transaction = run.queue.settings.external.handler_of(&lease.events[0]).is_none();
         let mut attempt = Attempt { run, lease: &lease, has_transaction, is_connection_clean: false };
 
+        // A shutdown waits while any slot is subscribed. Recording a failure is left out, because an outage can block it.
         let busy = run.busy.subscribe();
         let result = if has_transaction {
             Box::pin(attempt.run_in_transaction(middleware, handler)).await
@@ -43,6 +45,7 @@ pub(super) async fn work<DB: QueueDatabase>(
         drop(busy);
 
         match result {
+            // A commit has already recorded the success. Without a transaction, the dispatcher's next call reports it.
             Ok(()) if has_transaction => {}
             Ok(()) => run.held().done.push(lease.id.clone()),
             Err(error) => Box::pin(attempt.record_failure(error)).await,
@@ -63,6 +66,7 @@ struct Attempt<'a, DB: QueueDatabase> {
 impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Runs a handler without a transaction. Only the heartbeats keep other workers from its aggregate.
     async fn run_without_transaction(&self, middleware: &impl Middleware) -> Result<(), HandlerError> {
+        // The last heartbeat is too old, so another worker may have the lease. `expiry` then returns at once.
         if self.run.safe_for().is_none() {
             return Err(self.expiry().await);
         }
@@ -89,6 +93,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         handler: &impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), HandlerError> {
         let run = self.run;
+        // The permits keep one of the pool's connections free of transactions, so that heartbeats can use it.
         let _permit = tokio::select! {
             biased; // only a slot that has to wait returns its lease
             permit = run.permits.acquire() => permit,
@@ -113,7 +118,8 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             biased; // a handler that has returned is not cancelled
             result = handling.catch_unwind() => Ok(result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic)))),
             reason = self.cancellation() => Err(reason),
-            // The probe waits for a running statement, because the handler may be writing outside its transaction.
+            // The outer `Ok` gives the probe the full statement timeout. It must wait for a running statement, because the
+            // handler may be writing outside its transaction.
             () = self.loss() => Ok(Err("the handler has lost its transaction".into())),
         };
 
@@ -151,6 +157,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             () = sleep(settings.timeout) => format!("the handler exceeded its timeout of {:?}", settings.timeout).into(),
             () = self.run.reaches(Phase::Cancelling) => {
                 self.warn("the shutdown's deadline has passed, so the handler is cancelled");
+                // `later` uses none of the event's attempts, unlike the timeout's plain error.
                 HandlerError::later(Duration::ZERO, "the worker shut down before the handler returned")
             }
         }
@@ -177,6 +184,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
 
     async fn commit(&mut self, mut tx: Transaction<'_, DB>) -> Result<(), HandlerError> {
         let settings = &self.run.queue.settings;
+        // On the first version of the queue's schema, `begin_sql` has already completed the lease in this transaction.
         if self.lease.version != Version::First {
             let finish = DB::finish_sql(&settings.schema, &DB::literal(&self.lease.id));
             let rows = within(settings.statement_timeout, DB::query(&mut tx, finish)).await;
@@ -199,11 +207,14 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Runs the probe and rolls back. The probe's savepoint exists only in the transaction that the worker began, and
     /// works even if that transaction is aborted.
     async fn roll_back(&mut self, mut tx: Transaction<'_, DB>, error: HandlerError, limit: Duration) -> HandlerError {
+        // MySQL itself rolls back after a deadlock, for example, and the first schema version sets no savepoint. In both
+        // cases, the probe would wrongly blame the handler.
         let is_rolled_back = rolls_back_transaction(error.database_cause().map_or(0, DB::number));
         if self.lease.version != Version::First && !is_rolled_back {
             match within(limit, DB::query(&mut tx, "ROLLBACK TO SAVEPOINT postbox_handler".into())).await {
                 Ok(_) => {}
                 Err(probe) if is_missing::<DB>(&probe) => return error.with(Kind::Ended),
+                // The connection's state is unknown, so `release` closes it.
                 Err(_) => return error,
             }
         }
@@ -225,7 +236,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         result
     }
 
-    /// Returns whether the session has its own settings again.
+    /// Restores `autocommit`, which `begin_sql` changes on MySQL. Returns whether the session has its own settings again.
     async fn reset(&self, connection: &mut DB::Connection) -> bool {
         let Some(reset) = DB::RESET else { return true };
         within(self.run.queue.settings.statement_timeout, DB::query(connection, reset.into())).await.is_ok()
@@ -237,6 +248,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
 
         let mut pause = IDLE_MIN;
         let verdict = loop {
+            // `legacy::fail` serves every schema version, including the current one.
             match legacy::fail(&self.run.queue, self.lease, &failure).await {
                 Ok(verdict) => break verdict,
                 Err(problem) => self.warn(&format!("the handler failed: {error}; cannot record that yet: {problem}")),
@@ -246,6 +258,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         };
 
         let is_dead = verdict.is_dead;
+        // A plain deferral only postpones the events and uses no attempt, so it is not logged as a failure.
         if verdict.outcome == "deferred" && verdict.note.is_none() && !is_dead {
             return;
         }

@@ -34,6 +34,7 @@ pub struct TestRelay<'a, DB: QueueDatabase> {
     schema: String,
     /// The outbox's highest id before the test.
     start: i64,
+    /// Virtual time, which only `advance` moves.
     clock: Duration,
     /// When each row of the outbox is due, on `clock`.
     due: HashMap<i64, Duration>,
@@ -95,6 +96,7 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
     /// A handler has failed. Its writes are undone, and the next call tries it again. Also fails after 10,000 events.
     pub async fn drain(&mut self, connection: &mut DB::Connection) -> Result<Vec<QueuedEvent>, HandlerError> {
         let mut events = Vec::new();
+        // Each call reads from the start again, because an earlier one may have left delayed or failed events behind.
         let mut after = self.start;
 
         loop {
@@ -102,6 +104,7 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
             let Some(last) = pending.last() else { return Ok(events) };
             after = last.id;
 
+            // The sort is stable, so events that are due at the same time keep the order of their ids.
             pending.sort_by_key(|row| row.due);
             for Pending { due, event, .. } in pending {
                 if due > self.clock || self.finished.contains(&event.event_id) {
@@ -140,8 +143,10 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
         );
 
         let mut pending = Vec::new();
+        // On MySQL, `in_unicode` keeps the connection's character set from replacing characters with `?`.
         for row in DB::query(connection, DB::in_unicode(sql)).await? {
             let id = integer::<DB>(&row, "id")?;
+            // An event whose time has passed has a negative delay. A delay counts from when the row is first read.
             let delay = Duration::from_micros(integer::<DB>(&row, "delay_us")?.try_into().unwrap_or(0));
             let due = *self.due.entry(id).or_insert(self.clock.saturating_add(delay));
             pending.push(Pending { id, due, event: DB::event(&row)? });
@@ -157,6 +162,7 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
             }
 
             match consumer.apply(connection, event).await {
+                // A worker that lists the type has promised to handle it, so only a worker without a list may skip it.
                 Err(error) if error.kind() == Kind::Unhandled && lists_type.is_none() => {}
                 result => result?,
             }
@@ -192,6 +198,7 @@ where
 {
     fn lists(&self, event_type: &str) -> Option<bool> {
         let settings = &self.0.settings;
+        // An external handler is registered for one event type, and runs without a transaction.
         if settings.external.by_type.contains_key(event_type) {
             return Some(true);
         }
@@ -209,6 +216,7 @@ where
                 return middleware.around(&settings.consumer, event, async { external(event.clone()).await }).await;
             }
 
+            // Inside the test's transaction, this creates a savepoint.
             let mut tx = connection.begin().await?;
             let result = middleware.around(&settings.consumer, event, async { handler(&mut tx, event).await }).await;
             if result.is_err() {
@@ -216,7 +224,8 @@ where
                 return result;
             }
 
-            // PostgreSQL would report the commit of an aborted transaction as a success.
+            // This query fails if the handler has ignored a database error. PostgreSQL would report the commit of such an
+            // aborted transaction as a success.
             DB::query(&mut tx, "SELECT 1".into()).await?;
             Ok(tx.commit().await?)
         })

@@ -26,6 +26,7 @@ async fn ids_of_any_type_need_no_cast() {
     let uuid = format!("'{UUID}'::uuid");
     for version in PgVersion::tested() {
         let client = Db::fresh(version).await.client().await;
+        // The large id is 2^53 + 1, which a conversion through a float would round.
         for (id, text) in [("7", "7"), ("9007199254740993", "9007199254740993"), ("8::numeric", "8"), (&uuid, UUID)] {
             let sql = format!(
                 "SELECT postbox.publish('order', {id}, 'placed', '{JSON}', aggregate_seq => postbox.next_seq('order', {id}));
@@ -43,6 +44,8 @@ async fn ids_of_any_type_need_no_cast() {
                    postbox.next_seq('order', '{text}')::text, postbox.accept_newer('search', 'order', '{text}', 1)::text,
                    postbox.accept_in_order('search', 'order', {id}, 2, {uuid})])"
             );
+            // The typed id and its text name the same aggregate. So its next number is 2, version 1 is no longer new, and
+            // event 2 is next in order.
             assert_eq!(column(&client, &found).await, [&format!("{JSON} deleted"), JSON, "2", "false", "apply"]);
         }
 
@@ -111,6 +114,7 @@ fn declarations(parameters: &[(&str, Type)]) -> Vec<Vec<Type>> {
         let mut choices = vec![Type::UNKNOWN, exact.clone()];
         if *exact == Type::TEXT {
             choices.push(Type::VARCHAR);
+            // The second parameter is the id in `publish`, `next_seq` and `audit`.
             if index == 1 {
                 choices.push(Type::INT4);
             }
@@ -169,6 +173,8 @@ async fn calls_of_version_1_resolve_as_before() {
 
 #[tokio::test]
 async fn an_overlong_id_is_reported_with_the_limit() {
+    // In each call, the other parts of the key have one byte together. That gives 4,001 bytes with `LONG_ID`, and
+    // exactly the limit with 2,599 of its characters.
     let calls = [
         "next_seq('o', ID)",
         "publish('p', ID, 'placed', aggregate_seq => 0)",
@@ -188,6 +194,7 @@ async fn an_overlong_id_is_reported_with_the_limit() {
 
             client.batch_execute(&with(&format!("left({LONG_ID}, 2599)"))).await.expect(call);
         }
+        // Only an event with `aggregate_seq` needs an entry in the index of `sequence`.
         client.batch_execute(&format!("SELECT postbox.publish('order', {LONG_ID}, 'not numbered')")).await.unwrap();
 
         let id = column(&client, LONG_ID).await.remove(0);
@@ -200,11 +207,13 @@ async fn an_overlong_id_is_reported_with_the_limit() {
     }
 }
 
-/// The server is hardened, so the role cannot execute the functions that the upgrade adds. Its long ids compress.
+/// `PUBLIC` may execute no function here, so the role cannot call those that the upgrade adds. An id above the stated limit
+/// must also keep working if it compresses enough to fit into the index.
 #[tokio::test]
 async fn an_existing_role_loses_nothing_in_the_upgrade() {
     let db = Db { url: Postgres::shared(PgVersion::installed()).create_database() };
     let client = db.client().await;
+    // Roles are shared by the whole server, so this one takes the database's unique name.
     let role = db.url.rsplit('/').next().unwrap();
     let steps = |first: bool| -> String {
         let all = POSTGRES.iter().flat_map(|part| part.steps);
@@ -235,6 +244,7 @@ async fn an_existing_role_loses_nothing_in_the_upgrade() {
            postbox.audit('a', id, 'b')::text])
          FROM unnest(ARRAY['42', repeat('x', 4000)]) id"
     );
+    // Each of the two ids gives one result per call. `audit` returns void, whose text is empty.
     assert_eq!(column(&client, &calls).await, ["1", UUID, "true", "apply", ""].repeat(2));
 }
 

@@ -67,6 +67,7 @@ async fn published_returns_the_transactions_own_events() {
     assert_eq!(order.payload, Some(json!({"total": 10})));
     assert_eq!((&*stock.event_type, &stock.payload), ("stock.reserved", &None));
 
+    // `1e400` is valid JSON, but too large for the `f64` that serde_json decodes it into.
     publish(&mut tx, &Event::new("stock", "1", "stock.counted").json_text("1e400")).await.unwrap();
     let error = outbox.published(&mut tx).await.unwrap_err();
     assert!(error.to_string().contains("cannot decode"), "{error}");
@@ -106,6 +107,7 @@ async fn two_schemas_have_a_trail_each() {
         );
         let lists_events: Vec<Option<bool>> =
             client.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect();
+        // Only the transaction's first entry lists the events. The second has NULL.
         assert_eq!(lists_events, [Some(true), None], "{schema}");
     }
 }
@@ -152,8 +154,8 @@ async fn the_guides_sql_runs() {
         client.batch_execute(listing).await.unwrap_or_else(|e| panic!("{listing}: {e:?}"));
     }
 
-    // The first two listings apply the same event, so all runs but the first are duplicates. A request that
-    // continues although it has a stored response fails, and changes nothing.
+    // Listings 0 and 2 apply the same event, so its amount of 10 is added only once. Listing 5 places an order. Run
+    // again, it continues although the request has a stored response, so it fails and adds no second order.
     client.batch_execute(listings[0]).await.unwrap();
     client.batch_execute(listings[5]).await.unwrap_err();
     client.batch_execute("ROLLBACK").await.unwrap();
@@ -165,6 +167,7 @@ async fn the_guides_sql_runs() {
     for call in calls {
         client.batch_execute(call).await.unwrap_or_else(|e| panic!("{call}: {e:?}"));
     }
+    // Listings 4 and 5 have published these. Listing 3 has found no order to update, so there is no `order.paid`.
     assert_eq!(db.event_types().await, ["order.placed", "order.placed"]);
 }
 
@@ -181,6 +184,7 @@ async fn the_tables_owner_cannot_change_the_trail() {
         "UPDATE postbox.audit SET action = 'x'",
         "UPDATE postbox.audit SET event_ids = '{}'",
         "DELETE FROM postbox.audit",
+        // This is the trail's default partition.
         "TRUNCATE postbox.audit_other",
         "TRUNCATE postbox.audit",
     ] {

@@ -35,6 +35,8 @@ const OWN_DECLARATION: &str = "
     FROM @queue_declaration d
     JOIN @queue_worker w ON w.id = d.declarer";
 
+/// Makes the first three attempts to declare fail. A sequence counts the attempts, because a rollback does not undo
+/// `nextval`.
 const THREE_FAILURES: &str = "
     CREATE SEQUENCE calls;
 
@@ -90,7 +92,8 @@ impl Mail {
         }
     }
 
-    /// Runs a worker that knows only `order.paid`. Returns the result of `on_paid` for each such event.
+    /// Runs a worker that knows only `order.paid`, until no event is due. Its handler runs the SQL `on_paid` on another
+    /// connection. Returns the value that this selected for each event.
     async fn work(&self, declaration: Option<Declaration>, on_paid: &str) -> Result<Vec<String>, DatabaseError> {
         let results = RefCell::new(Vec::new());
         let handle = async |event: &QueuedEvent| {
@@ -122,6 +125,7 @@ fn paid() -> Declaration {
     Declaration::types(["order.paid"])
 }
 
+/// A stored declaration without the worker's id, which differs in each run.
 fn options_of(declaration: &str) -> Value {
     let mut options: Value = declaration.parse().unwrap();
     options.as_object_mut().unwrap().remove("worker");
@@ -133,10 +137,12 @@ async fn the_hint_of_an_unhandled_event_unblocks_its_aggregate() {
     for mail in Mail::on_both().await {
         mail.sql(PLACE_AND_PAY).await;
 
+        // Without a declaration, the unhandled `order.placed` waits for a retry, and blocks `order.paid` behind it.
         assert_eq!(mail.work(None, "SELECT 1").await.unwrap().len(), 0);
         assert_eq!(mail.sql("SELECT count(*) FROM @queue_declaration").await, "0");
         assert!(mail.sql("SELECT error FROM @queue WHERE id = 1").await.contains("`Worker::declare`"));
 
+        // This makes the retry due. The declaration omits `order.placed`, so that event no longer blocks the aggregate.
         mail.sql("UPDATE @queue_lane SET due_at = '2000-01-01'").await;
         assert_eq!(mail.work(Some(paid()), "SELECT 1").await.unwrap(), ["1"]);
     }
@@ -148,6 +154,7 @@ async fn types_and_policy_are_declared_once_under_the_workers_id() {
         mail.sql(PLACE_AND_PAY).await;
         let revision = mail.sql("SELECT revision + 1 FROM @queue_consumer").await;
 
+        // The types must be stored sorted and without the duplicate. The second one tests quoting and UTF-8.
         let declaration = Declaration::types(["order.paid", "l'été", "order.paid"])
             .attempts_max(3)
             .backoff(Duration::from_secs(2))

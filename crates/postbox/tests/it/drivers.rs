@@ -16,7 +16,8 @@ fn sqlstate_of(refused: Result<EventId, PublishError>) -> String {
     error.sqlstate().unwrap().to_owned()
 }
 
-/// An outbox that refuses every event with the SQLSTATE PB003.
+/// An outbox that refuses every event with the SQLSTATE PB003. Each driver has its own error type, and the tests check that
+/// the code survives its conversion.
 const REFUSING: &str = "CREATE SCHEMA refusing; \
     CREATE FUNCTION refusing.publish(text, text, text, json, bytea, jsonb, uuid, bigint, \
       integer, text, text, timestamptz, boolean) RETURNS uuid LANGUAGE plpgsql AS \
@@ -72,6 +73,7 @@ async fn sqlx_0_8() {
         sqlx_08::query("SELECT 1").execute(&mut **tx).await.map(drop)?;
         Ok::<_, BoxError>(())
     };
+    // The inbox runs the effect only for a new id. The second call has the same id, and returns `None`.
     for is_new in [true, false] {
         assert_eq!(Inbox::new("billing").once(&mut tx, id, effect).await.unwrap().is_some(), is_new);
     }
@@ -154,6 +156,8 @@ async fn diesel() {
     assert_eq!(db.event_types().await, ["kept"]);
 }
 
+/// `now` runs one of postbox's async calls without a runtime. The synchronous connection wraps an asynchronous one, because
+/// the workspace builds diesel without libpq.
 fn publish_with_diesel(url: &str, refusing: &postbox::Outbox) {
     use diesel::Connection;
     use postbox::diesel::{Tx, now};
@@ -215,6 +219,8 @@ async fn an_event_belongs_to_the_trace_of_the_current_span() {
         tx.commit().await.unwrap();
 
         let stored: String = client.query_one(trace, &[&event_type]).await.unwrap().get(0);
+        // A W3C `traceparent` has a version, a trace id, a span id and flags. The ids are random, so only lengths are
+        // compared.
         let lengths: Vec<usize> = stored.split('-').map(str::len).collect();
         assert!(given.map_or(lengths == [2, 32, 16, 2], |given| stored == given), "{stored}");
     }

@@ -19,7 +19,9 @@ const NOTATIONS: [&str; 4] = [
     "019a-2b3c-4d5e-7f60-8a9b-0c1d-2e3f-4a5b",
 ];
 
-/// Different ids, of which the last ones only resemble [`UUID`].
+/// Ids that must all stay distinct, even if they differ only in case, padding, or the end of a long text. Those that
+/// resemble [`UUID`] are hashed too, because PostgreSQL's notation allows only one pair of braces, and hyphens between
+/// groups of four.
 fn other_ids() -> Vec<String> {
     let plain =
         ["01ARZ3NDEKTSV4RRFFQ69G5FAV", "evt_1Nabc", "evt_1nabc", "42", "042", "42 ", " ", "é🦀"].map(String::from);
@@ -33,7 +35,8 @@ fn expected(id: &str) -> String {
 
 #[test]
 fn the_mapping_never_changes() {
-    assert_eq!(expected("42"), "73475cb4-0a56-8e8d-a8a0-45ced110137e"); // printf 42 | sha256sum
+    // This is the start of `printf 42 | sha256sum`, with the version and variant bits of a version 8 UUID.
+    assert_eq!(expected("42"), "73475cb4-0a56-8e8d-a8a0-45ced110137e");
     assert_eq!(NOTATIONS.map(expected), [UUID; 4]);
 
     let distinct = BTreeSet::from_iter(other_ids().iter().map(|id| expected(id)).chain([UUID.into()]));
@@ -52,6 +55,7 @@ async fn postgres_accepts_any_id_once() {
             row.get::<_, bool>(0)
         };
 
+        // `accept` takes only UUIDs, and `accept_any` takes any id. They share the inbox, so each notation is a duplicate.
         client.batch_execute(&format!("SELECT postbox.accept('billing', '{UUID}')")).await.unwrap();
         for id in NOTATIONS {
             assert!(!accept(id).await, "{id}");
@@ -61,6 +65,7 @@ async fn postgres_accepts_any_id_once() {
             assert_eq!([accept(&id).await, accept(&id).await], [true, false], "{id:?}");
         }
 
+        // These ids were accepted above, and are duplicates whatever their SQL type.
         for id in ["42", "42::bigint", "'evt_1Nabc'", "'evt_1Nabc'::varchar", &format!("'{UUID}'::uuid")] {
             let row = client.query_one(&format!("SELECT postbox.accept_any('billing', {id})"), &[]).await.expect(id);
             assert!(!row.get::<_, bool>(0), "{id}");
@@ -96,6 +101,7 @@ fn mysql_accepts_any_id_once() {
         assert_eq!(accept(&id), format!("{}\t1\t0", expected(&id)), "{id:?}");
     }
 
+    // The number is a duplicate of the text `42`, which was accepted above.
     assert_eq!(run("SELECT accept_any('billing', 42)").unwrap(), "0");
 
     for id in ["''", "NULL"] {

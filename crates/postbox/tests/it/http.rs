@@ -29,6 +29,7 @@ async fn place(mut tx: Tx, body: String) -> axum::response::Response {
     if body == "sold out" {
         return (StatusCode::GONE, "sold out").into_response();
     }
+    // PostgreSQL's `text` cannot hold a NUL, so this body tests that a receipt preserves any bytes.
     (StatusCode::CREATED, [("location", format!("/orders/{id}"))], format!("{id}\0")).into_response()
 }
 
@@ -118,6 +119,7 @@ async fn only_a_retry_of_a_successful_request_is_replayed() {
     assert_eq!(send(&app, other_tenant).await.status, 201);
     assert_eq!(db.event_types().await.len(), 2);
 
+    // This route lacks the middleware, so `Tx` has no transaction to extract.
     let Reply { status, body, .. } = send(&app, request("/bare", &[], "tea")).await;
     assert!(status == 500 && body.contains("postbox::axum::once"), "{body}");
 }
@@ -171,6 +173,7 @@ async fn the_request_hash_covers_a_nested_routers_prefix() {
     let (_db, routes) = shop().await;
     let app = Router::new().nest("/shops/{shop}", routes);
 
+    // The nested router sees `/orders` each time, but the key's use for another shop must count as another request.
     for (path, status) in [("/shops/1/orders", 201), ("/shops/2/orders", 422), ("/shops/1/orders", 201)] {
         assert_eq!(send(&app, request(path, &[("idempotency-key", "k")], "tea")).await.status, status, "{path}");
     }
@@ -198,6 +201,7 @@ async fn strict_mode_needs_authentication_in_an_outer_layer() {
         assert_eq!(send(&outside, from(user)).await.location, location);
     }
 
+    // Neither order of the layers may replay a response to a request without credentials.
     for app in [inside, outside] {
         assert_eq!(send(&app, request("/", &[("idempotency-key", "k")], "tea")).await.status, 401);
     }
@@ -207,6 +211,7 @@ async fn strict_mode_needs_authentication_in_an_outer_layer() {
 async fn with_header<const N: usize>(app: &Router, key: &str, name: &str, values: [&str; N]) -> [(u16, bool); N] {
     let mut results = [(0, false); N];
     for (index, value) in values.into_iter().enumerate() {
+        // The request id differs each time, as between real retries, and must not make a caller look like another.
         let id = index.to_string();
         let headers = [("idempotency-key", key), ("x-request-id", &id), (name, value)];
 
@@ -236,12 +241,16 @@ async fn a_response_to_an_unidentified_caller_is_bound() {
     let without_tx = post(async || StatusCode::CREATED).layer(map_request(by_api_key));
 
     let cases = [
+        // `Tx` notices that the tenant has changed. Without `Tx`, an empty tenant is assumed to have changed.
         ("inner layer", by_user.clone(), post(place).layer(map_request(by_api_key)), "x-api-key", BOUND),
         ("inner layer without Tx", by_user.clone(), without_tx, "x-api-key", BOUND),
+        // `cookie` and `authorization` count as credentials, and `user-agent` does not.
         ("guest with a cookie", by_user.clone().strict(true), post(place), "cookie", BOUND),
         ("guest", by_user.strict(true), post(place), "user-agent", SHARED),
         ("strict without a tenant", plain.clone().strict(true), post(place), "authorization", BOUND),
+        // With neither a tenant nor strict mode, credentials cause only a warning, and the response is stored unbound.
         ("no tenant", plain.clone(), post(place), "authorization", SHARED),
+        // Strict mode then gives that unbound response to no caller with credentials.
         ("no tenant", plain.strict(true), post(place), "authorization", [(422, false); 3]), // the key is used
     ];
     for (key, receipts, route, header, expected) in cases {
@@ -261,6 +270,7 @@ async fn strict_mode_serves_a_login_and_a_logout() {
 
     let (db, _) = shop().await;
     let receipts = Receipts::new(db.pool().await, "session").strict(true);
+    // This closure panics after the logout, which the middleware must survive.
     let receipts = receipts.tenant(|parts| parts.extensions.get::<Session>().unwrap().lock().unwrap().unwrap().into());
 
     for (key, user) in [("login", Some("ann")), ("logout", None)] {
@@ -271,6 +281,7 @@ async fn strict_mode_serves_a_login_and_a_logout() {
         let app = Router::new().route("/", post(change)).layer(from_fn_with_state(receipts.clone(), once));
         let app = app.layer(map_request(open_session));
 
+        // The handler has changed the tenant, so the other visitors must not get its response.
         assert_eq!(with_header(&app, key, "cookie", ["ann", "bob", "ann"]).await, BOUND, "{key}");
     }
 }
@@ -279,6 +290,7 @@ async fn strict_mode_serves_a_login_and_a_logout() {
 async fn a_caller_has_the_same_hash_as_in_the_other_libraries() {
     let (db, _) = shop().await;
     let client = db.client().await;
+    // With an empty tenant and no `Tx`, each response is bound, so its receipt has the caller's hash.
     let receipts = Receipts::new(db.pool().await, "order.place").tenant(|_| String::new());
     let app = Router::new().route("/", post(async || "placed")).layer(from_fn_with_state(receipts, once));
 

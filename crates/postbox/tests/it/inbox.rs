@@ -2,6 +2,9 @@
 //!
 //! The inbox records what a consumer has applied, in the consumer's own transaction. `accept` admits an event id once,
 //! `accept_newer` any higher version of an aggregate, and `accept_in_order` only its next sequence number.
+//!
+//! The inbox has eight partitions, chosen by the top three bits of an id's third byte. It keeps ids for 30 days. Each call
+//! of `inbox_expire` looks at one random partition, so the tests call it many times.
 
 use crate::db::Db;
 use postbox::{DatabaseError, Event, EventId, InOrder, Inbox};
@@ -195,6 +198,7 @@ async fn accept_in_order_reports_gaps_and_duplicates() {
     // The consumer closes the gap by fetching the state at version 6.
     assert!(inbox.accept_newer(&tx, ("order", "42"), 6).await.unwrap());
     assert_eq!([accept(5).await, accept(6).await, accept(7).await], [Duplicate, Duplicate, Apply]);
+    // The five include the call of `accept_newer`.
     assert_eq!([Apply, Duplicate, Gap].map(|outcome| inbox.count_of(outcome)), [5, 4, 3]);
 
     // A fetched aggregate may have no events yet.
@@ -253,6 +257,7 @@ async fn overlapping_batches_accept_each_event_once() {
         });
     }
 
+    // Generated ids ascend, so `ids` is already sorted.
     let mut fresh = batches.join_all().await.concat();
     fresh.sort_unstable();
     assert_eq!(fresh, ids);
@@ -272,6 +277,7 @@ async fn a_prepared_statement_accepts_an_event_once() {
         let (statement, prepare) = Inbox::new(name).prepare_statement();
         client.batch_execute(&format!("{prepare}; EXECUTE {statement} ('{id}')")).await.unwrap();
 
+        // The statement is a plain INSERT, so a duplicate is a unique violation.
         let again = client.batch_execute(&format!("EXECUTE {statement} ('{id}')")).await.unwrap_err();
         assert_eq!(again.code().map(|code| code.code()), Some("23505"), "{again:?}");
 
@@ -313,7 +319,7 @@ async fn begin_accepts_an_event_once() {
     assert!(error.to_string().contains("run `postbox migrate inbox`"), "{error}");
     assert!(inbox.begin(&pool, id).await.unwrap().is_some());
 
-    // One event in a thousand triggers the expiry. A function that always fails shows which one.
+    // An id that is a multiple of 1,000 triggers the expiry. A function that always fails makes that visible.
     let break_expiry = "
         CREATE OR REPLACE FUNCTION postbox.inbox_expire(alone boolean DEFAULT true) RETURNS timestamptz LANGUAGE sql
         RETURN 'no time'::text::timestamptz";
@@ -340,7 +346,8 @@ async fn a_cancelled_begin_accepts_nothing() {
     }
 }
 
-/// sqlx leaves a transaction open if the application's own code is cancelled during `BEGIN`.
+/// sqlx leaves a transaction open if the application's own code is cancelled during `BEGIN`. Later users of the connection
+/// believe that their writes are committed, so the rollback of a duplicate must not undo them.
 #[tokio::test]
 async fn begin_commits_a_leaked_transaction_first() {
     let db = Db::fresh(PgVersion::V18).await;
@@ -427,6 +434,7 @@ async fn expiry_reads_few_rows() {
         SELECT sum(seq_tup_read + coalesce(idx_tup_fetch, 0))::bigint
         FROM pg_stat_xact_user_tables
         WHERE relname LIKE 'inbox%'";
+    // The argument says whether the call may truncate a partition. Both modes must be cheap.
     tx.batch_execute("SELECT postbox.inbox_expire(n % 2 = 0) FROM generate_series(1, 100) n").await.unwrap();
 
     let rows: i64 = tx.query_one(read, &[]).await.unwrap().get(0);
@@ -468,6 +476,7 @@ async fn inbox_forget_resets_one_consumer() {
     }
     assert!(Inbox::new("search").accept_newer(&tx, ("order", "42"), 7).await.unwrap());
 
+    // The result counts the deleted ids, but not the aggregate's deleted version.
     assert_eq!(scalar::<i64>(tx.client(), "SELECT postbox.inbox_forget('search')").await, 1);
 
     assert!(Inbox::new("search").accept(&tx, id).await.unwrap());
@@ -500,6 +509,7 @@ async fn concurrent_deliveries_conflict_under_serializable() {
     ] {
         let accept = format!("SELECT postbox.{accept}::text");
         for client in [&first, &second] {
+            // The SELECT takes each transaction's snapshot before the first one commits.
             let begin = "BEGIN ISOLATION LEVEL SERIALIZABLE; SELECT FROM postbox.inbox_position";
             client.batch_execute(begin).await.unwrap();
         }
@@ -534,6 +544,7 @@ async fn an_event_after_a_gap_cannot_be_discarded() {
         client.batch_execute(&mark_dead).await.unwrap();
     }
 
+    // Event 4 is dead, and 2 and 3 are missing. The discard fails with PB005 until `accept_newer` skips them explicitly.
     let discard = |consumer| format!("SELECT postbox.inbox_discard('{consumer}', '{fourth}')");
     let error = client.batch_execute(&discard("ledger")).await.unwrap_err();
     assert_eq!(error.code().unwrap().code(), "PB005");

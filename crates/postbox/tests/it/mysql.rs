@@ -72,8 +72,10 @@ fn mysql_concurrent_and_failed_deliveries_apply_an_event_once() {
         read_committed(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
         let accept =
             format!("SET @new = `post``box`.accept('billing', '019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5{account}');");
+        // This delivery fails before its commit, so it must leave the id unused.
         assert!(db.run("app", &format!("USE shop; BEGIN; {accept} SIGNAL SQLSTATE '45000'; COMMIT;")).is_err());
 
+        // The transaction that gets the id stays open until the other five wait for it, so that all six overlap.
         let effect = format!(
             "{accept} UPDATE account SET balance = balance + 10 WHERE id = {account} AND @new;
              CALL others_wait(5 * @new); SELECT @new;"
@@ -101,11 +103,13 @@ fn mysql_accepts_by_sequence_number_and_by_version() {
     let outputs = [(2, 2), (1, 1), (1, 1), (2, 2), (4, 4), (1, 1)].map(|(seq, n)| accept(seq, n));
     assert_eq!(outputs, ["gap", "apply", "duplicate", "apply", "gap", "duplicate"]);
 
+    // Another event id with the latest number is no redelivery, so it is reported as a duplicate key.
     let twice = format!("SELECT `post``box`.accept_in_order('ledger', 'order', 'ä', 2, '{}')", id(9));
     assert!(db.run("app", &twice).unwrap_err().to_string().starts_with("ERROR 1062 (23000)"));
 
     let newer =
         |id, seq| read_committed(&db, &format!("SELECT `post``box`.accept_newer('ledger', 'order', '{id}', {seq});"));
+    // Ids that differ in case or by a trailing space are other aggregates, although the default collation equates them.
     assert_eq!(
         [newer("ä", 57), newer("ä", 57), newer("ä", 3), newer("Ä", 3), newer("ä ", 3)],
         ["1", "0", "0", "1", "1"]
@@ -121,9 +125,11 @@ fn mysql_concurrent_requests_run_once_and_get_the_same_response() {
     for (account, level) in LEVELS.iter().enumerate() {
         read_committed(&db, &format!("INSERT INTO account VALUES ({account}, 0);"));
         let begin = begin.replace("key", &format!("key {account}"));
+        // If this request gets the key first, it fails once the other five wait for it. Exactly one of them must take over.
         let failing =
             format!("USE shop; BEGIN; {begin} CALL others_wait(IF(@answer IS NULL, 5, 0)); SIGNAL SQLSTATE '45000';");
         // If a response is stored, this script changes nothing and does not call finish_request.
+        // The two spaces in the response show that it is stored without reformatting.
         let place = format!(
             "{begin} UPDATE account SET balance = balance + 1 WHERE id = {account} AND @answer IS NULL;
              SELECT CASE WHEN @answer IS NULL
@@ -148,8 +154,11 @@ fn mysql_concurrent_requests_run_once_and_get_the_same_response() {
     refused("SELECT `post``box`.begin_request('order.place', 'key 0', 'other', '')", "ERROR 30006 (PB006)");
     refused("SELECT `post``box`.begin_request('order.place', '', 'hash', '')", "ERROR 30007 (PB007)");
 
+    // This commits a request without a response, so its retry is refused.
     read_committed(&db, begin);
     refused(begin, "ERROR 30007 (PB007)");
+
+    // For another tenant, `key 0` is a new key, so its different hash is no conflict.
     assert_eq!(
         read_committed(&db, "SELECT `post``box`.begin_request('order.place', 'key 0', 'other', 'acme') IS NULL;"),
         "1"
@@ -170,6 +179,7 @@ fn mysql_only_rows_older_than_the_retention_expire() {
     let expire = "CALL `post``box`.inbox_expire(); CALL `post``box`.request_expire();";
     assert_eq!(db.run("root", &format!("{expire} {count}")).unwrap(), "1500\t1500");
 
+    // Ids expire after 30 days, and requests after 7. Both counts exceed the 1,000 rows that one DELETE removes.
     let age = "UPDATE `post``box`.inbox SET accepted_at = accepted_at - INTERVAL 31 DAY LIMIT 1400;
                UPDATE `post``box`.request SET created_at = created_at - INTERVAL 8 DAY LIMIT 1300;";
     assert_eq!(db.run("root", &format!("{age} {expire} {count}")).unwrap(), "100\t200");
@@ -200,7 +210,9 @@ fn mysql_the_guides_sql_runs() {
         db.run("root", &part.steps[0].mysql("postbox")).unwrap();
     }
 
+    // The listing accepts a new event (1), begins a new request (NULL) and finishes it (1).
     assert_eq!(db.run("root", listing).unwrap(), "1\nNULL\n1");
+    // The second run comments out the GRANT, which `billing` may not run. It fails because the request is already finished.
     assert_eq!(db.run("billing", &listing.replace("GRANT", "-- ")).unwrap_err().to_string().lines().count(), 1);
 }
 
@@ -221,6 +233,7 @@ fn mysql_refuses_overlong_arguments_in_a_lax_sql_mode() {
     ] {
         let sql = format!("SET sql_mode = '', @long = repeat('x', 2000); BEGIN; SELECT `post``box`.{call};");
         let error = db.run("app", &sql).expect_err(call).to_string();
+        // Error 1406 is MySQL's "Data too long", and 30005 is the number of PB005.
         assert!(error.starts_with("ERROR 1406") || error.starts_with("ERROR 30005"), "{call}: {error}");
     }
 }

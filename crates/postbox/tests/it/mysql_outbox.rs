@@ -51,6 +51,7 @@ impl Shop {
         MariaDb::shared().run("root", &script).map_err(|error| error.to_string())
     }
 
+    /// Returns one line per event, with `|` between the values. NULL values are left out, together with their separator.
     fn select(&self, columns: &str) -> String {
         self.run(&format!("SELECT concat_ws('|', {columns}) FROM outbox ORDER BY id")).unwrap()
     }
@@ -107,6 +108,8 @@ async fn all_fields_are_written() {
 async fn payloads_and_names_are_stored_byte_for_byte() {
     let shop = Shop::new().await;
     let name = "🦀".repeat(TEXT_CHARS_MAX);
+    // These payloads are valid JSON that a database's JSON type may refuse or rewrite: deep nesting, a huge number, a lone
+    // surrogate and NUL, white space and repeated keys. The crab takes four bytes, and does not exist in latin1.
     let deep = "[".repeat(500) + &"]".repeat(500);
     let payloads = [&deep, "1e400", r#""\ud800\u0000""#, r#" {"b":1,"a":2,"b":3} "#, "\"🦀\""];
 
@@ -121,6 +124,8 @@ async fn delays_are_in_utc_and_never_overflow() {
     let shop = Shop::new().await;
     let at = SystemTime::UNIX_EPOCH + Duration::from_micros(4_102_444_800_000_001);
     let minute = Duration::from_secs(60);
+    // This is the longest delay that an event accepts. It ends after the year 9999, so the library caps the time. MySQL
+    // would otherwise store NULL, which means no delay.
     let longest_delay = Duration::from_secs(8_000 * 365 * 86_400);
 
     shop.commit(&[event().available_after(minute), event().available_at(at), event().available_after(longest_delay)])
@@ -146,6 +151,7 @@ async fn errors_are_typed_and_have_hints() {
     let error = shop.outbox.clone().payload_bytes_max(1).publish(&mut tx, &event().binary([1, 2])).await.unwrap_err();
     assert!(matches!(error, PublishError::Event(EventError::PayloadTooLarge { .. })), "{error}");
 
+    // SQLSTATE 23000 reports the repeated event id. The error must not quote the payload.
     let twice = event().json_text("\"secret\"");
     shop.outbox.publish(&mut tx, &twice).await.unwrap();
     let error = shop.outbox.publish(&mut tx, &twice).await.unwrap_err();
@@ -161,11 +167,13 @@ async fn sequence_numbers_increase_and_follow_commit_order() {
     shop.commit(&[event().aggregate_seq(0), event().aggregate_seq(2)]).await;
 
     let mut tx = shop.begin().await;
+    // A number must exceed the aggregate's highest one, so even the unused 1 is refused, with the SQLSTATE of a duplicate.
     for seq in [1, 2] {
         let error = shop.outbox.publish(&mut tx, &event().aggregate_seq(seq)).await.unwrap_err();
         assert_eq!(error.sqlstate(), Some("23000"), "{error}");
     }
 
+    // Each is a new aggregate, although a lax collation or plain concatenation would confuse it with `order` and `42`.
     for (aggregate_type, aggregate_id) in [("Order", "42"), ("order", "42 "), ("order4", "2")] {
         assert_eq!(shop.outbox.next_seq(&mut tx, aggregate_type, aggregate_id).await.unwrap(), 1);
     }
@@ -195,6 +203,7 @@ async fn an_ordered_event_waits_for_the_aggregates_other_writer() {
     shop.commit(&[Event::new("order", "43", "unrelated").ordered()]).await;
 
     let first_writer = async {
+        // The second writer blocks on the aggregate's row in `outbox_sequence`, which `tx` has locked.
         let waiting = format!(
             "SELECT count(*)
              FROM information_schema.processlist
@@ -221,6 +230,8 @@ async fn a_plain_insert_is_checked_even_in_a_lax_sql_mode() {
     let shop = Shop::new().await;
     let names = "aggregate_type = 'order', aggregate_id = '42', event_type = 'placed'";
 
+    // A lax mode fills in missing values and truncates long ones, so constraints must refuse them. Each case has the
+    // start of its constraint's name.
     for (assignments, constraint) in [
         ("aggregate_id = '42', event_type = 'placed'".to_owned(), "aggregate_type_has"),
         (names.replace("'placed'", "''"), "event_type_has"),
@@ -237,6 +248,8 @@ async fn a_plain_insert_is_checked_even_in_a_lax_sql_mode() {
         assert!(error.contains(&format!("outbox_{constraint}")), "{error}");
     }
 
+    // An empty aggregate id is valid. Each row gets its own event id, `a` differs from `A`, and `created_at` is in UTC
+    // despite the session's time zone.
     shop.run("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '', 'e'), ('A', '', 'e')")
         .unwrap();
     let summary = "SELECT count(DISTINCT event_id), count(DISTINCT aggregate_type),

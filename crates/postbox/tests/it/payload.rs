@@ -1,10 +1,13 @@
 //! Payloads are stored byte for byte, whatever the database settings are.
+//!
+//! `Db::pool` connects with sqlx, and `Db::client` with tokio-postgres. Tests that publish twice cover both drivers.
 
 use crate::db::Db;
 use postbox::{Event, Outbox};
 use postbox_testkit::services::PgVersion;
 use std::time::{Duration, SystemTime};
 
+/// Valid JSON that a conversion to floats or `jsonb` could round, reformat or refuse, or that could be taken for no payload.
 const TEXTS: &[&str] = &[
     "9007199254740993",
     "1e400",
@@ -27,6 +30,7 @@ async fn json_stays_byte_for_byte() {
         let mut client = db.client().await;
 
         let mut texts: Vec<String> = TEXTS.iter().map(ToString::to_string).collect();
+        // This is just below the default of `payload_max()`, which is 983,616 bytes.
         texts.push(format!("\"{}\"", "x".repeat(980_000)));
         texts.push("[".repeat(1_000) + &"]".repeat(1_000));
 
@@ -46,6 +50,7 @@ async fn json_stays_byte_for_byte() {
         assert_eq!(rows.len(), 2 * texts.len());
         for row in rows {
             let n = row.get::<_, i32>(0) as usize;
+            // `assert_eq!` would print payloads of up to a megabyte.
             assert!(row.get::<_, &str>(1) == texts[n], "payload {n} changed");
         }
     }
@@ -128,6 +133,7 @@ async fn bytes_and_fields_under_odd_settings() {
             assert_eq!(row.get::<_, i32>("schema_version"), 3);
             assert_eq!(row.get::<_, &str>("destination"), "elsewhere");
             assert_eq!(row.get::<_, &str>("content_type"), "avro/binary");
+            // Unlike the payload, the headers are normalized, so their keys come back sorted.
             assert_eq!(row.get::<_, &str>("headers"), r#"{"a": "1", "b": "\"2\\"}"#);
             assert_eq!(row.get::<_, String>("event_id"), event.id().to_string());
         }
@@ -170,6 +176,7 @@ async fn a_database_in_another_encoding() {
 
         let tx = client.transaction().await.unwrap();
         let error = outbox.publish(&tx, &Event::new("a", "🦀", "x")).await.expect_err("not in LATIN1");
+        // This is PostgreSQL's `untranslatable_character`.
         assert_eq!(error.sqlstate(), Some("22P05"));
     }
 }

@@ -23,6 +23,7 @@ async fn place(client: &mut Client, receipt: &Receipt) -> Result<String, Receipt
     let id: i64 = tx.query_one("INSERT INTO orders DEFAULT VALUES RETURNING id", &[]).await.unwrap().get(0);
     postbox::publish(&tx, &Event::new("order", id.to_string(), "order.placed")).await.unwrap();
 
+    // The extra spaces would disappear if the database normalized the JSON, as `jsonb` does.
     let response = format!(r#"{{"id":   {id}}}"#);
     receipt.finish(&tx, &response).await?;
     tx.commit().await.unwrap();
@@ -77,6 +78,7 @@ async fn a_key_is_scoped_to_its_operation_and_tenant() {
         place(&mut other, &scoped).await.unwrap();
         place(&mut client, &scoped).await.unwrap();
     }
+    // The first request and the two scoped ones have each placed an order. Their retries have not.
     assert_eq!(orders(&client).await, 3);
 }
 
@@ -91,12 +93,14 @@ async fn a_retry_times_out_while_the_original_is_in_progress() {
     let running = place(&mut other, &receipt().patience(Duration::from_millis(200))).await.unwrap_err();
     assert!(matches!(running, ReceiptError::Running) && began.elapsed() >= Duration::from_millis(200), "{running}");
 
+    // Without `patience`, a retry waits for the default of 10 seconds.
     let mut third = db.client().await;
     let began = Instant::now();
     let running = place(&mut third, &receipt()).await.unwrap_err();
     assert!(matches!(running, ReceiptError::Running) && began.elapsed() >= Duration::from_secs(10), "{running}");
 
-    // After `begin`, the session's own lock timeout applies again.
+    // After `begin`, the session's own lock timeout applies again, which is 0 for none. The other tenant avoids the key that
+    // is still locked, and `Duration::MAX` must be capped to a timeout that PostgreSQL accepts.
     let tx = other.transaction().await.unwrap();
     assert_eq!(receipt().tenant("acme").patience(Duration::MAX).begin(&tx).await.unwrap(), None);
     let limit: String = tx.query_one("SHOW lock_timeout", &[]).await.unwrap().get(0);
@@ -135,6 +139,7 @@ async fn old_receipts_expire() {
         SELECT 'order.place', '', n, '', now() - n * interval '1 day', '{}'
         FROM generate_series(1, 10) n";
 
+    // Both statements share a transaction and its `now()`, so the seventh receipt is exactly at the default retention.
     client.batch_execute(&format!("{fill}; SELECT postbox.request_expire()")).await.unwrap();
 
     let left: i64 = client.query_one("SELECT count(*) FROM postbox.request", &[]).await.unwrap().get(0);

@@ -92,12 +92,14 @@ fn query_sqlite(db: &rusqlite::Connection, sql: &str) -> Set {
 async fn postgres_functions_match_the_catalog() {
     let db = Db::fresh(PgVersion::installed()).await;
     // The page omits the casts that PostgreSQL adds to defaults. It describes overloads by a rule, not by signatures.
+    // Only overloads have a parameter whose type is a domain (`typtype = 'd'`).
     let sql = r"SELECT regexp_replace(replace(
             format('%s(%s)%s', proname, pg_get_function_arguments(oid), ' RETURNS ' || pg_get_function_result(oid)),
             'timestamp with time zone', 'timestamptz'), '::\w+|\mIN ', '', 'g')
         FROM pg_proc
         WHERE pronamespace = 'postbox'::regnamespace
           AND NOT EXISTS (SELECT FROM pg_type WHERE oid = ANY (proargtypes) AND typtype = 'd')";
+    // The page lists internal functions by name only.
     let internal = cells(section(postbox_testkit::page(SQL), "Internal functions"), &[0]);
     let as_documented = |signature: String| {
         let name = signature.split('(').next().unwrap();
@@ -128,6 +130,7 @@ async fn postgres_tables_match_the_catalog() {
     assert_same(&table_cells("Outbox on PostgreSQL", &[0, 1, 2]), &query(&db, &columns("outbox")).await);
     assert_same(&table_cells("Stream lag", &[0, 1]), &query(&db, &columns("lag")).await);
 
+    // `trace` is a function, so its columns appear in `information_schema` only through a view.
     let view = "CREATE VIEW postbox.traced AS SELECT * FROM postbox.trace(NULL)";
     db.client().await.batch_execute(view).await.unwrap();
     assert_same(&table_cells("Event trace", &[0, 1]), &query(&db, &columns("traced")).await);
@@ -139,6 +142,7 @@ fn sqlite_tables_match_the_catalog() {
     let tables = "SELECT substr(name, 9) FROM sqlite_schema WHERE type IN ('table', 'view') AND name GLOB 'postbox_*'";
     assert_same(&documented_tables("SQLite"), &query_sqlite(&db, tables));
 
+    // The page says "generated" for the primary key, and for a default that is an expression.
     let outbox = "SELECT name || ' ' || type || iif([notnull], ' NOT NULL', '')
             || coalesce(' ' || iif(pk OR dflt_value LIKE '%(%', 'generated', dflt_value), '')
         FROM pragma_table_info('postbox_outbox')";
@@ -154,6 +158,7 @@ fn sqlite_tables_match_the_catalog() {
 
 #[test]
 fn mysql_routines_and_tables_match_the_migrations() {
+    // A function's signature ends at `[NOT] DETERMINISTIC`, and a procedure's at `READS` or `MODIFIES`.
     let sql = one_line(&migrations(MYSQL)).replace(" CHARACTER SET utf8mb4", "").replace(" READS ", " MODIFIES ");
     let functions = between(&sql, "CREATE FUNCTION {schema}.", " DETERMINISTIC");
     let procedures = between(&sql, "CREATE PROCEDURE {schema}.", " MODIFIES");
@@ -173,6 +178,7 @@ fn error_codes_match_the_migrations() {
         |heading: &str, columns: &[usize]| cells(between(postbox_testkit::page(SQL), heading, "\n#")[0], columns);
 
     let sql = migrations(POSTGRES);
+    // `RAISE` is followed by a level, or by a condition name that the page lists under its SQLSTATE.
     let conditions = [between(&sql, "ERRCODE = '", "'"), between(&sql, "RAISE ", " ")].concat();
     let codes = conditions.into_iter().filter(|name| !["EXCEPTION", "WARNING"].contains(name)).map(|name| match name {
         "unique_violation" => "23505",
@@ -210,6 +216,7 @@ async fn the_examples_publish_an_event_with_headers() {
     db.client().await.batch_execute(&format!("{orders}; {}", first_example("Publish an event"))).await.unwrap();
     assert_eq!(query(&db, &format!("{published} postbox.outbox")).await, expected);
 
+    // `query` reads text, so the returned id needs a cast.
     let example = first_example("PostgreSQL functions").replace(")) FROM", "))::text FROM");
     assert_eq!(query(&db, &example).await.len(), 1);
 

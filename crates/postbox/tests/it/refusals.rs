@@ -9,6 +9,7 @@ use postbox_testkit::services::PgVersion;
 
 #[tokio::test]
 async fn publish_refuses_with_codes_of_its_own() {
+    // The two quotes of a JSON string count towards its size, so this payload is two bytes too large.
     let big = format!("postbox.publish('a', '1', 'x', to_json(repeat('x', {PAYLOAD_BYTES_MAX})))");
     let big_binary =
         format!("postbox.publish('a', '1', 'x', payload_binary => repeat('x', {PAYLOAD_BYTES_MAX} + 1)::bytea)");
@@ -40,17 +41,20 @@ async fn publish_refuses_with_codes_of_its_own() {
             assert_eq!(error.code().map(|c| c.code()), Some(code), "{call}");
         }
 
+        // With its quotes, this payload is exactly at the limit. A long aggregate id is accepted too.
         let fits = format!(
             "SELECT postbox.publish('a', repeat('i', 300), 'x', to_json(repeat('x', {PAYLOAD_BYTES_MAX} - 2)))"
         );
         client.batch_execute(&fits).await.unwrap();
 
+        // The relay sets the reserved headers itself. The comparison ignores case, and treats `-` as `_`.
         for name in HEADERS_RESERVED.into_iter().chain(["Event_ID", "event-id", "Content-Type", "CE-Id"]) {
             let call = format!(r#"SELECT postbox.publish('a', '1', 'x', headers => '{{"{name}": "v"}}')"#);
             let error = client.batch_execute(&call).await.expect_err(name);
             assert_eq!(error.code().map(|c| c.code()), Some("PB003"), "{name}");
         }
 
+        // A name may contain a reserved one, and a value need not be ASCII or a string.
         let headers = r#"SELECT postbox.publish('a', '1', 'y', headers => '{
             "traceparent": "00-0a-0b-01", "X_y.z": "ünïcode", "my_event_id": "1", "replayed": "1", "empty": "",
             "n": 7, "test": true, "none": null, "o": {"b": "c"}
@@ -89,6 +93,7 @@ async fn a_plain_insert_is_refused_by_constraints() {
     }
 }
 
+/// The library validates an event before it sends any SQL. An error from the server would abort the transaction.
 #[tokio::test]
 async fn an_invalid_event_leaves_the_transaction_usable() {
     for version in PgVersion::tested() {

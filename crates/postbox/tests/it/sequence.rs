@@ -32,6 +32,7 @@ async fn numbers_follow_commit_order_without_gaps_despite_rollbacks() {
 
         let rows = db.client().await.query("SELECT aggregate_seq FROM postbox.outbox ORDER BY id", &[]).await.unwrap();
         let seqs: Vec<i64> = rows.iter().map(|row| row.get(0)).collect();
+        // Each of the 8 writers commits 15 of its 20 transactions.
         assert_eq!(seqs, (1..=120).collect::<Vec<_>>());
     }
 }
@@ -57,6 +58,7 @@ async fn a_row_version_numbers_the_events_of_concurrent_writers() {
             let mut conflicts: usize = 0;
             while done < 10 {
                 let version: i64 = client.query_one("SELECT version FROM orders", &[]).await.unwrap().get(0);
+                // The statement returns one row if it has published, and none if another writer changed the version first.
                 let rows = client.query(&change, &[&version]).await.unwrap().len();
                 done += rows;
                 conflicts += 1 - rows;
@@ -86,6 +88,7 @@ async fn an_insert_waits_for_its_number_before_it_gets_an_id() {
     let observer = db.client().await;
     crate::db::wait_for(&observer, "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await;
 
+    // If the blocked INSERT already had its id, this event would get a higher one, and the order would be [2, 1].
     publish(&tx, &event(1)).await.unwrap();
     tx.commit().await.unwrap();
     waiting.await.unwrap().unwrap();
@@ -142,9 +145,11 @@ async fn deadlocks_and_serialization_failures_reach_the_caller() {
 
     let (a, b) = tokio::join!(next_seq(&one, "order", "2"), async {
         let locked = next_seq(&two, "order", "1").await;
+        // Roll back at once, so that `one` cannot be left waiting for a lock of `two`.
         drop(two);
         locked
     });
+    // PostgreSQL may abort either transaction.
     let deadlock = [a, b].into_iter().find_map(Result::err).unwrap();
     assert!(deadlock.sqlstate() == Some("40P01") && deadlock.is_conflict(), "{deadlock}");
     drop(one);

@@ -40,7 +40,8 @@ fn an_aggregates_numbers_are_used_once() {
         publish(&tx, &event(seq)).unwrap();
     }
 
-    publish(&tx, &event(9)).unwrap(); // the version of the service's own row
+    // A service may supply a number itself, such as its row's version. `next_seq` then continues from there.
+    publish(&tx, &event(9)).unwrap();
     assert_eq!(outbox.next_seq(&tx, "order", "42").unwrap(), 10);
 
     for used in [9, 2] {
@@ -49,6 +50,7 @@ fn an_aggregates_numbers_are_used_once() {
     }
     tx.commit().unwrap();
 
+    // The schema enforces the rule, so it also holds for a writer without the library.
     let plain = "
         INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, aggregate_seq)
         VALUES ('order', '42', 'x', 9)";
@@ -78,10 +80,13 @@ fn events_are_applied_once_and_in_order() {
     let ids: Vec<EventId> = (0..8).map(|_| event_id()).collect();
     let accept = |seq: i64| inbox.accept_in_order(&tx, ("order", "42"), seq, ids[seq as usize]).unwrap();
     assert_eq!([2, 1, 1, 3, 2, 3, 2].map(accept), [Gap, Apply, Duplicate, Gap, Apply, Apply, Duplicate]);
+    // Both functions share the aggregate's position, so version 5 makes 6 the next sequence number.
     assert_eq!([5, 4, 5].map(|seq| inbox.accept_newer(&tx, ("order", "42"), seq).unwrap()), [true, false, false]);
     assert_eq!([5, 7, 6].map(accept), [Duplicate, Gap, Apply]);
+    // The counts cover every call on `inbox`. The two first calls of `once` count as `Apply`, and the third as `Duplicate`.
     assert_eq!([Apply, Duplicate, Gap].map(|outcome| inbox.count_of(outcome)), [7, 6, 3], "rollbacks count too");
 
+    // Another event id with the latest number is no redelivery, so it is reported as a unique violation.
     let error = inbox.accept_in_order(&tx, ("order", "42"), 6, id).unwrap_err();
     assert_eq!(error.sqlstate(), Some("23505"));
     assert!(error.to_string().contains("two events with the number 6"), "{error}");
@@ -104,6 +109,7 @@ fn numbers_start_at_1_whatever_version_was_recorded() {
     }
 }
 
+/// Each insert deletes up to two expired rows of its table. Ids expire after 30 days, and requests after 7.
 #[test]
 fn inserts_delete_expired_rows() {
     let mut db = shop();
@@ -145,12 +151,14 @@ fn a_request_has_one_response() {
     assert_eq!(receipt.begin(&tx).unwrap().as_deref(), Some("{}"));
     assert!(matches!(Receipt::new("order.place", "key", "other").begin(&tx).unwrap_err(), ReceiptError::Reused));
 
+    // The same key is new for another tenant. Committing it without `finish` leaves a retry no response to return.
     let unfinished = receipt.clone().tenant("acme");
     assert_eq!(unfinished.begin(&tx).unwrap(), None);
     tx.commit().unwrap();
 
     let tx = begin(&mut db);
     assert!(unfinished.begin(&tx).unwrap_err().to_string().contains("without a response"));
+    // An empty key is invalid.
     Receipt::new("order.place", "", "hash").begin(&tx).unwrap_err();
 }
 
@@ -166,6 +174,8 @@ fn the_audit_trail_is_append_only() {
     for change in ["UPDATE postbox_audit SET action = 'x'", "DELETE FROM postbox_audit", replace] {
         assert!(db.execute(change, []).unwrap_err().to_string().contains("only added to"));
     }
+
+    // The trigger that prevents replacing sees -1 for an id that is not assigned yet, so no entry may have that id.
     db.execute("INSERT INTO postbox_audit (id, entity, entity_id, action) VALUES (-1, 'order', '42', 'x')", [])
         .unwrap_err();
 

@@ -37,6 +37,7 @@ macro_rules! an_order_is_billed_and_expires {
         let billing = Worker::new($pool.clone(), "billing").declare(Declaration::types(["placed"]));
         let relay = TestRelay::new(mail, async |_, event| Err(HandlerError::unhandled(event)), &mut $connection);
         let mut relay = relay.await.unwrap().worker(billing, bill);
+        // The delay of `expired` must count from its publication, and not from the start of the clock.
         relay.advance(&mut $connection, HOUR * 5).await.unwrap();
 
         let mut tx = Connection::begin(&mut *$connection).await.unwrap();
@@ -44,6 +45,7 @@ macro_rules! an_order_is_billed_and_expires {
         tx.commit().await.unwrap();
         assert_eq!(relay.drain(&mut $connection).await.unwrap_err().to_string(), "it failed");
 
+        // The failed attempt's events were rolled back. Only `billing` is retried, so `mail` gets `placed` once.
         let events = relay.drain(&mut $connection).await.unwrap();
         assert_eq!(types(&events), ["placed", "billed"]);
         assert_eq!(Vec::from_iter(mails.try_iter()), events[..1]);
@@ -52,6 +54,7 @@ macro_rules! an_order_is_billed_and_expires {
         assert_eq!(events[0].payload.as_deref().unwrap(), b"[ 1 ]");
         assert_eq!(events[1].payload.as_deref().unwrap(), b"\xff");
 
+        // `expired` is due after the second half hour, and is delivered only once.
         for expected in [vec![], vec!["expired"], vec![]] {
             relay.advance(&mut $connection, HOUR / 2).await.unwrap();
             assert_eq!(types(&relay.drain(&mut $connection).await.unwrap()), expected);
@@ -71,6 +74,7 @@ async fn events_reach_their_handlers_on_postgres() {
     let mut tx = pool.begin().await.unwrap();
     an_order_is_billed_and_expires!(sqlx::Postgres, pool, "postbox", outbox, tx);
     tx.rollback().await.unwrap();
+    // Only the first run's events remain, in the order of their inserts.
     assert_eq!(db.event_types().await, ["placed", "expired", "billed"]);
 }
 
@@ -98,6 +102,7 @@ async fn ids_delays_and_the_limit() {
     let worker = Worker::new(pool, "billing").declare(Declaration::types(["listed"]));
     let mut relay = TestRelay::new(worker, unhandled, &mut tx).await.unwrap();
 
+    // Both copies have one id, so only one is delivered. It comes before `last`, because it is due earlier.
     let twice = event("twice").available_after(HOUR);
     for event in [&event("last").available_after(HOUR * 2), &twice, &twice] {
         postbox::publish(&mut tx, event).await.unwrap();
@@ -105,6 +110,7 @@ async fn ids_delays_and_the_limit() {
     relay.advance(&mut tx, HOUR * 2).await.unwrap();
     assert_eq!(types(&relay.drain(&mut tx).await.unwrap()), ["twice", "last"]);
 
+    // These are 10,001 events. `drain` takes more than 10,000 as a sign that handlers publish in a cycle.
     let flood = "
         INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
         SELECT 'order', '1', 'flood'
@@ -112,6 +118,7 @@ async fn ids_delays_and_the_limit() {
     sqlx::raw_sql(flood).execute(&mut *tx).await.unwrap();
     assert!(relay.drain(&mut tx).await.unwrap_err().to_string().contains("more than 10000"));
 
+    // The worker has skipped all events so far. For a type that it declares, a missing handler is an error.
     postbox::publish(&mut tx, &event("listed")).await.unwrap();
     assert!(relay.drain(&mut tx).await.unwrap_err().to_string().contains("no handler"));
 }

@@ -41,6 +41,7 @@ fn pending() -> Trace {
 }
 
 /// Saves a cursor, as the named relay would after publishing.
+/// `columns` and `values` give its position. The other numbers are the same placeholders in every cursor.
 async fn settle(client: &Client, relay: &str, columns: &str, values: &str) {
     let sql = format!(
         "INSERT INTO postbox.cursor (stream, shard, epoch, events, relay, system_id, database, generation, {columns})
@@ -167,11 +168,13 @@ async fn trace_and_lag_report_held_events() {
         assert!(row.get::<_, bool>(4), "oldest_held ignores dead events");
         assert!(row.get::<_, bool>(5), "last_settled is positive");
 
+        // `done` marks a held event as published. The successful attempt counts in addition to the two failed ones.
         client.batch_execute("UPDATE postbox.held SET state = 'done'").await.unwrap();
         assert_eq!(trace(&client, &event).await, Trace { attempts: 3, ..published("one") });
         assert_eq!(last_error(&client, &event).await, None, "an earlier attempt's error is not shown");
 
         let error = client.batch_execute("UPDATE postbox.held SET state = 'lost'").await.expect_err("no such state");
+        // 23514 is a check violation.
         assert_eq!(error.code().map(|c| c.code()), Some("23514"));
     }
 }
@@ -193,6 +196,7 @@ async fn an_event_that_is_never_available_is_pending_and_has_no_age() {
     }
 }
 
+/// The view counts up to 10,000 pending events, and estimates beyond that. The shards divide that limit among them.
 #[tokio::test]
 async fn lag_stops_counting_and_estimates() {
     for version in PgVersion::tested() {

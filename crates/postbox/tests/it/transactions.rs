@@ -170,10 +170,11 @@ async fn prepared_transactions() {
     for version in PgVersion::tested() {
         let db = Db::fresh(version).await;
         let client = db.client().await;
-        // Setting `postbox.wake` to 1 makes the relay look idle.
+        // The names of prepared transactions are global to the shared server, so they include the database's URL.
         let name = |outcome: &str| format!("'{outcome} {}'", db.url);
 
         for outcome in ["committed", "rolled back"] {
+            // Setting `postbox.wake` to 1 makes the relay look idle.
             let sql = format!(
                 "SELECT setval('postbox.wake', 1);
                  BEGIN;
@@ -215,6 +216,7 @@ async fn ordered_takes_the_keys_lock_before_the_id() {
               AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
         wait_for(&observer, is_blocked).await;
 
+        // The lock covers only one aggregate, so another order does not wait.
         let free = other.transaction().await.unwrap();
         outbox.publish(&free, &Event::new("order", "43", "neighbour").ordered()).await.unwrap();
         free.commit().await.unwrap();
@@ -223,6 +225,7 @@ async fn ordered_takes_the_keys_lock_before_the_id() {
         tx.commit().await.unwrap();
         waiting.await.unwrap();
 
+        // The list is in id order. Had "second" drawn its id before it waited, it would directly follow "first".
         assert_eq!(db.event_types().await, ["first", "neighbour", "first again", "second"]);
     }
 }
@@ -231,6 +234,8 @@ async fn ordered_takes_the_keys_lock_before_the_id() {
 #[tokio::test]
 async fn the_transaction_id_is_allocated_before_the_row_id() {
     let last_id = "(SELECT CASE WHEN is_called THEN last_value ELSE 0 END FROM postbox.outbox_id_seq)";
+    // `witness` runs where the transaction id is allocated. Each earlier id has a row, so a sequence that is ahead of the
+    // row count shows that this row's id was drawn already.
     let witness = format!(
         "CREATE FUNCTION witness() RETURNS xid8 LANGUAGE plpgsql AS $$ BEGIN
            IF {last_id} > (SELECT count(*) FROM postbox.outbox) THEN RAISE 'the id was drawn first'; END IF;
@@ -260,6 +265,7 @@ async fn the_transaction_id_is_allocated_before_the_row_id() {
         }
         assert_eq!(db.event_types().await, ["values", "select", "copy", "publish", "prepared"]);
 
+        // With a larger cache, a session would reserve ids before the transactions that use them have begun.
         let cache = "SELECT seqcache FROM pg_sequence WHERE seqrelid = 'postbox.outbox_id_seq'::regclass";
         assert_eq!(client.query_one(cache, &[]).await.unwrap().get::<_, i64>(0), 1);
     }

@@ -2,7 +2,10 @@
 //!
 //! The sequence `postbox.wake` holds the wake lease: the time, in Unix milliseconds, until which writers do not notify.
 //!
-//! The setting of the same name switches notifications on or off.
+//! The tests set it far into the future to stand for a busy relay, and to 1 for an idle one.
+//!
+//! The setting of the same name switches notifications on or off. It is off by default on a server that allows prepared
+//! transactions, as the test servers do. A writer's notification has an empty payload.
 
 use crate::db::Db;
 use postbox::schema::POSTGRES;
@@ -31,6 +34,7 @@ async fn a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
 
         client.batch_execute(PUBLISH).await.unwrap();
         assert_eq!(next(&mut notifications).await.channel(), "postbox");
+        // A writer extends the lease by only 20 ms, which may have passed. The check therefore accepts any recent time.
         let ahead =
             "SELECT last_value > extract(epoch FROM clock_timestamp() - interval '1 h') * 1000 FROM postbox.wake";
         assert!(client.query_one(ahead, &[]).await.unwrap().get::<_, bool>(0), "the lease moved on");

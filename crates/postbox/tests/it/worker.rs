@@ -16,6 +16,7 @@ use tokio::sync::Notify;
 
 const COLUMNS: &str = "consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type, aggregate_id,
     event_type, schema_version, content_type, headers";
+/// In the worker's transaction, this error is not the event's fault. It is retried shortly, and uses no attempt.
 const CONFLICT: &str = "DO 'BEGIN RAISE serialization_failure; END'";
 
 async fn pool_of(connections: u32) -> PgPool {
@@ -24,6 +25,7 @@ async fn pool_of(connections: u32) -> PgPool {
 }
 
 /// Creates a consumer with events of the type `placed`, each of its own aggregate. A failure makes one dead.
+/// The consumer's policy allows a handler's own COMMIT, and its leases outlast the test.
 async fn fill(pool: &PgPool, consumer: &str, events: usize) -> Worker<sqlx::Postgres> {
     let sql = format!(
         "SELECT postbox.subscribe('{consumer}');
@@ -68,6 +70,7 @@ async fn the_workers_of_one_pool_leave_a_connection_for_reads() {
     let running = Cell::new(0);
     let read = async |_: &mut PgTransaction<'_>, _: &QueuedEvent| {
         running.set(running.get() + 1);
+        // Together the workers ask for six transactions. A fourth would take the connection that the next query needs.
         assert!(running.get() < 4);
 
         raw_sql("SELECT 1").execute(&pool).await?;
@@ -81,6 +84,7 @@ async fn the_workers_of_one_pool_leave_a_connection_for_reads() {
 #[tokio::test]
 async fn a_pool_of_one_and_unread_rows_work() {
     let pool = pool_of(1).await;
+    // The handler leaves 999 rows unread on the connection that the worker needs for its commit.
     let read_one = async |tx: &mut PgTransaction<'_>, _: &QueuedEvent| {
         sqlx::query("SELECT generate_series(1, 1000)").fetch(&mut **tx).next().await.transpose()?;
         Ok(())
@@ -105,12 +109,14 @@ async fn a_conflict_keeps_a_handlers_delay_and_is_not_free_without_a_transaction
     let pool = pool_of(2).await;
     let calls = Cell::new(0);
     let wait = async |tx: &mut PgTransaction<'_>, _: &QueuedEvent| {
+        // A second call would mean that the short delay for conflicts has replaced the handler's hour.
         assert_eq!(calls.replace(1), 0);
         let conflict = raw_sql(CONFLICT).execute(&mut **tx).await.unwrap_err();
         Err(HandlerError::later(Duration::from_secs(3_600), conflict))
     };
     fill(&pool, "billing", 1).await.run_until_empty(wait).await.unwrap();
 
+    // This conflict happens outside the worker's transaction, so it uses the event's only attempt.
     let own = pool.clone();
     let write = async move |_: QueuedEvent| Ok(raw_sql(CONFLICT).execute(&own).await.map(drop)?);
     fill(&pool, "mail", 1).await.without_transaction("placed", write).run_until_empty(unhandled).await.unwrap();
@@ -125,6 +131,7 @@ async fn a_handler_without_a_transaction_is_declared_and_needs_a_new_queue_and_n
     let send = async move |event: QueuedEvent| Ok(sender.send(event)?);
     let worker = fill(&pool, "mail", 3).await.declare(Declaration::types(["paid"])).without_transaction("placed", send);
 
+    // A handler without a transaction needs a batch of 1.
     let worker = worker.batch(2);
     assert_eq!(worker.run_until_empty(unhandled).await.unwrap_err().sqlstate(), Some("PB012"));
 
@@ -137,10 +144,12 @@ async fn a_handler_without_a_transaction_is_declared_and_needs_a_new_queue_and_n
     let declared: String = declared.fetch_one(&pool).await.unwrap();
     assert_eq!(declared, r#"["paid", "placed"]"#);
 
+    // Without this procedure, the worker takes the queue for an older version.
     raw_sql("DROP PROCEDURE postbox.dispatch_leases").execute(&pool).await.unwrap();
     assert!(worker.run_until_empty(unhandled).await.unwrap_err().to_string().contains("`postbox migrate queue`"));
 }
 
+/// `shutdown_timeout` is unset by default, so a handler may still run for minutes after the stop signal.
 #[tokio::test]
 async fn a_shutdown_waits_for_a_slow_handler() {
     let pool = pool_of(2).await;
@@ -169,12 +178,14 @@ async fn a_failure_that_cannot_be_recorded_does_not_hold_up_the_shutdown() {
     let pool = pool_of(2).await;
     let failed = Notify::new();
     let fail = async |_: &mut PgTransaction<'_>, _: &QueuedEvent| {
+        // The worker can no longer record the failure that follows.
         raw_sql("DROP PROCEDURE postbox.end_lease").execute(&pool).await?;
         failed.notify_one();
         Err("it failed".into())
     };
     let stop = async {
         failed.notified().await;
+        // The worker's waits and the timeout below now pass in virtual time.
         tokio::time::pause();
     };
 
@@ -189,6 +200,7 @@ async fn an_emoji_passes_a_mysql_connection_with_a_narrow_character_set() {
     let options = url.parse::<MySqlConnectOptions>().unwrap().charset("utf8mb3");
     let pool = MySqlPoolOptions::new().max_connections(1).connect_lazy_with(options);
 
+    // The aggregate id is 🦀, written in hex because `utf8mb3` cannot carry its four bytes.
     let fill = format!(
         "CALL subscribe('billing');
 
@@ -208,5 +220,6 @@ async fn an_emoji_passes_a_mysql_connection_with_a_narrow_character_set() {
         Ok(())
     };
     Worker::new(pool, "billing").schema(&database).run_until_empty(note).await.unwrap();
+    // The worker switches to `utf8mb4` for its own read, and must switch back before the handler runs.
     assert_eq!(seen.take(), ["🦀", "utf8mb3"]);
 }

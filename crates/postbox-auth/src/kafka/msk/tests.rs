@@ -46,7 +46,7 @@ fn the_token_matches_the_aws_python_signer() {
 #[test]
 fn a_token_expires_with_its_credentials() {
     let now = SystemTime::now();
-    // Both are lifetimes in seconds.
+    // Both are lifetimes in seconds. A token lasts at most 900, as with AWS's own signers.
     for (credentials, token) in [(60, 60), (3_600, 900)] {
         let credentials = dummy(None, Some(now + Duration::from_secs(credentials)));
         assert_eq!(signed_token("eu-west-1", credentials, now).unwrap().expires_at, now + Duration::from_secs(token));
@@ -58,6 +58,7 @@ fn invalid_options_are_refused_with_a_hint() {
     let valid = || MskIamConfig::new("eu-west-1");
     for (config, expected) in [
         (MskIamConfig::new(""), "`region`"),
+        // The region becomes part of the signed URL's host name.
         (MskIamConfig::new("example.com/"), "`region`"),
         (valid().role_arn("billing"), "`role_arn`"),
         (MskIamConfig { role_session_name: Some("relay".into()), ..valid() }, "requires `role_arn`"),
@@ -71,6 +72,7 @@ fn invalid_options_are_refused_with_a_hint() {
 async fn answer_sts(listener: &TcpListener, status: u16, body: &str) -> String {
     let (mut stream, _) = listener.accept().await.unwrap();
     let mut request = Vec::new();
+    // This field is in the request's body. Any bytes after it are read once the reply is sent.
     while !String::from_utf8_lossy(&request).contains("RoleSessionName=") {
         assert_ne!(stream.read_buf(&mut request).await.unwrap(), 0);
     }
@@ -81,6 +83,8 @@ async fn answer_sts(listener: &TcpListener, status: u16, body: &str) -> String {
     String::from_utf8(request).unwrap()
 }
 
+/// The session name is part of the principal, and brokers refuse a re-authentication that changes the principal. The SDK's
+/// default name contains a timestamp.
 #[tokio::test]
 async fn a_role_is_assumed_with_a_fixed_session_name() {
     const GRANTED: &str = "<AssumeRoleResponse><AssumeRoleResult><Credentials><AccessKeyId>ASIAROLE</AccessKeyId>\
@@ -92,6 +96,7 @@ async fn a_role_is_assumed_with_a_fixed_session_name() {
     let loader = crate::aws::loader(Some("eu-west-1")).credentials_provider(dummy(None, None));
     let sdk = Box::pin(loader.endpoint_url(format!("http://{}", sts.local_addr().unwrap())).load()).await;
     let iam = MskIam::new(&MskIamConfig::new("eu-west-1").role_arn("arn:aws:iam::123456789012:role/relay")).unwrap();
+    // With the provider already set, `fetch` uses the local STS instead of loading the SDK's default configuration.
     iam.provider.set(iam.credentials_provider(&sdk).await).unwrap();
 
     let fetch = async |status, body| {

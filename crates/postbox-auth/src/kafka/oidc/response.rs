@@ -17,6 +17,7 @@ const DETAIL_CHARS_MAX: usize = 200;
 /// Parses a successful response.
 pub(super) fn token(endpoint: &str, body: &[u8], client_id: &str, now: SystemTime) -> Result<Token, AuthError> {
     let json: Value = serde_json::from_slice(body).unwrap_or_default();
+    // The token goes into a SASL message, in which the control character 0x01 separates the fields.
     let is_usable = |value: &&str| !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic());
     let Some(value) = json["access_token"].as_str().filter(is_usable) else {
         let hint = "set `token_url` to the `token_endpoint` in the provider's /.well-known/openid-configuration";
@@ -77,6 +78,7 @@ mod tests {
     #[test]
     fn the_oidc_lifetime_comes_from_expires_in_or_the_exp_claim() {
         let now = UNIX_EPOCH + Duration::from_secs(1_000);
+        // `e30` is the header `{}` in Base64. The token expires 90 seconds after `now`.
         let jwt = format!("e30.{}.", URL_SAFE_NO_PAD.encode(r#"{"exp": 1090}"#));
         for (body, expected) in [
             (json!({"access_token": jwt, "expires_in": 60}), 60),

@@ -40,6 +40,7 @@ async fn callers_share_one_fetch_per_key_and_lifetime() {
     }
     assert_eq!(callers.join_all().await, [1; 200]);
 
+    // `BACKOFF_MIN` serves only as a small step, to just before the expiry and then to the expiry itself.
     advance(LIFETIME - BACKOFF_MIN).await;
     assert_eq!(counter.get("a").await.value, 1);
 
@@ -58,6 +59,8 @@ async fn a_fetch_outlives_a_caller_that_gives_up() {
 #[tokio::test(start_paused = true)]
 async fn rejections_cause_fetches_at_growing_intervals() {
     let counter = Counter::new();
+    // `reject` reports that a server has refused the secret. The cache still returns that secret during the backoff, which
+    // doubles from `BACKOFF_MIN` (1 s) up to `BACKOFF_MAX` (30 s).
     for backoff in [1, 2, 4, 8, 16, 30, 30] {
         let rejected = counter.get("a").await;
         counter.cache.reject(&"a", &rejected).await;
@@ -78,6 +81,8 @@ async fn a_late_rejection_keeps_the_newer_secret() {
     assert_eq!(counter.get("a").await.value, 2);
 
     counter.cache.reject(&"a", &old).await;
+    // If the rejection had applied to the newer secret, its backoff would be over after this time, and a third fetch
+    // would run.
     advance(BACKOFF_MAX).await;
     assert_eq!(counter.get("a").await.value, 2);
 }

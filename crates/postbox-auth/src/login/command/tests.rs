@@ -12,6 +12,7 @@ pub(in crate::login) fn command(program: &str, arguments: &[&str]) -> PasswordCo
     }
 }
 
+/// Returns the command's error. Asserts that it has a hint, and does not show `hunter2`, which stands for the password.
 async fn failure(command: PasswordCommand) -> String {
     let message = command.run().await.err().unwrap().to_string();
     assert!(message.contains("; hint: ") && !message.contains("hunter2"), "{message}");

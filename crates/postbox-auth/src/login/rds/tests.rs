@@ -61,6 +61,7 @@ fn a_token_is_replaced_before_it_or_its_credentials_expire() {
 #[test]
 fn the_host_name_gives_the_region() {
     for (host, region) in [
+        // The writer endpoint of an Aurora Global Database has `global` where other hosts have their region.
         ("shop.global-abc123.global.rds.amazonaws.com", None),
         (HOST, Some("eu-west-1")),
         ("shop.cluster-abc123.US-GOV-WEST-1.rds.amazonaws.com", Some("us-gov-west-1")),
@@ -76,6 +77,8 @@ fn the_host_name_gives_the_region() {
 async fn each_host_port_and_user_has_its_own_cached_token() {
     use crate::login::{Login, Method};
 
+    // `SIGNERS` is the process's cache of signers by region. Filling it for a made-up region keeps the login from looking
+    // for real credentials.
     let region = Some("test-only-1".to_owned());
     let dummy = || async { Ok(Fetched { value: signer(None, None), lifetime: VALIDITY }) };
     SIGNERS.get(&region, dummy).await.unwrap();
@@ -83,9 +86,12 @@ async fn each_host_port_and_user_has_its_own_cached_token() {
     let login = Login::new(Method::RdsIam { region });
     for (host, port, user) in [("a", 1, "u"), ("b", 1, "u"), ("a", 2, "u"), ("a", 1, "v")] {
         let endpoint = Endpoint { host: host.into(), port, user: user.into() };
+        // The first closure stands in for a connection attempt, and returns its password. The second says that no error
+        // means a rejected password.
         let token = login.connect(&endpoint, |token| async { Ok::<_, ()>(token) }, |()| false).await.unwrap();
         assert!(token.starts_with(&format!("{host}:{port}/?Action=connect&DBUser={user}&")), "{token}");
 
+        // The cache calls this loader only on a miss.
         let unreachable = || async { Err(LoginError::new("the token was not cached", "")) };
         let cached = login.passwords.get(&Some(endpoint), unreachable).await.unwrap();
         assert_eq!(cached.value.expose_secret(), token);
