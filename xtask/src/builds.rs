@@ -22,8 +22,8 @@ pub fn packaged() -> Result<PathBuf> {
     Ok(target().join("packaged/postbox"))
 }
 
-/// Builds the release binary with all sinks. It also builds the harness and the textbook loop, which
-/// share their clients.
+/// Builds the release binary with all sinks. It also builds the harness and the textbook loop, which use the same client
+/// libraries, so that Cargo compiles those only once.
 pub fn full_release() -> Result<PathBuf> {
     let packages = ["-p", "postbox-relay", "-p", "xtask-harness", "-p", "xtask-textbook"];
     run(cargo(&[&["build", "--release", "--features", "postbox-relay/full"], &packages[..]].concat()))?;

@@ -91,6 +91,7 @@ struct ForHarness {
 
 pub fn main() -> ExitCode {
     let task = Args::parse().task;
+    // The other tasks print their result as JSON, so their failures end with a line of JSON too.
     let prints_json = !matches!(task, Task::Services | Task::Ci);
     crate::exit_code(prints_json, || run(task))
 }
@@ -113,7 +114,8 @@ fn run(task: Task) -> Result<()> {
     }
 }
 
-/// Replaces this process with the harness, which gets the same arguments.
+/// Replaces this process with the harness, which gets the same arguments. The harness is a separate binary for the tasks
+/// that start servers. `level` names the system packages that must be installed.
 fn in_harness(level: Level) -> Result<()> {
     tools::require(level)?;
 

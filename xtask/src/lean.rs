@@ -98,6 +98,8 @@ pub(crate) fn check_full() -> Result<()> {
 
     let (_, default) = run_command(&binary, folder.path(), &["config", "default"])?;
     let tables = default.lines().filter_map(|line| line.strip_prefix("# [stream.main.")?.strip_suffix(']'));
+    // Each table directly under the stream belongs to a sink, except these two. Requiring one known sink keeps the check
+    // from passing on an empty list.
     let sinks = Vec::from_iter(tables.filter(|table| !table.contains('.') && !["retry", "registry"].contains(table)));
     ensure!(sinks.contains(&"sqs"), "cannot find the sinks in the default configuration:\n{default}");
 
@@ -147,6 +149,7 @@ pub(crate) fn check() -> Result<()> {
 fn check_migrate_without_mysql(binary: &Path, folder: &Path) -> Result<()> {
     std::fs::write(folder.join("postbox.toml"), "[source]\nurl = \"mysql://127.0.0.1/shop\"\n")?;
 
+    // The inbox needs only its SQL script, which every build can print. An outbox also needs a relay that can read it.
     for (part, hint) in [("inbox", "postbox migrate inbox --print | mysql"), ("outbox", "--features mysql")] {
         let (exit_code, printed) = run_command(binary, folder, &["migrate", part])?;
         ensure!(

@@ -57,6 +57,7 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<String>> {
     let metadata = shell::json(metadata)?;
 
     let packages = metadata["packages"].as_array().into_iter().flatten();
+    // In Cargo's metadata, `publish` is null for a crate that may be published anywhere, and `[]` for `publish = false`.
     let published =
         packages.filter(|package| package["publish"].is_null()).filter_map(|package| package["name"].as_str());
     let names = Vec::from_iter(published.map(|name| format!("{}.json", name.replace('-', "_"))));
@@ -68,6 +69,7 @@ fn document(workspace: &Path, output: &Path) -> Result<Vec<String>> {
     let mut cargo =
         shell::cargo(&["doc", "--workspace", "--all-features", "--no-deps", "--lib", "--locked", "--quiet"]);
     cargo.current_dir(workspace).env("CARGO_TARGET_DIR", shell::target());
+    // The script enables the unstable JSON output for rustdoc alone. Doing so for Cargo would recompile the dependencies.
     cargo.env("RUSTDOC", shell::root().join(".ci/rustdoc-json")).env("RUSTDOCFLAGS", "--cap-lints=allow");
     shell::run(cargo)?;
 

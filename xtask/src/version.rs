@@ -73,6 +73,7 @@ fn is_version(text: &str) -> bool {
 
 fn with_version(path: &str, text: &str, version: &str) -> String {
     let mut updated = text.to_owned();
+    // Replacing from the end keeps the earlier offsets valid if the new version has another length.
     for place in places(path, text).into_iter().rev() {
         updated.replace_range(place, version);
     }
@@ -88,6 +89,7 @@ fn places(path: &str, text: &str) -> Vec<Range<usize>> {
 
     let mut places = Vec::new();
     let mut start = 0;
+    // Each piece is a run of digits and dots, which may be empty, followed by one other character.
     for piece in text.split_inclusive(|character: char| !character.is_ascii_digit() && character != '.') {
         let number = piece.trim_end_matches(|character: char| !character.is_ascii_digit());
         if is_version(number) && patterns.iter().any(|pattern| ends_with(&text[..start], pattern)) {
@@ -98,6 +100,7 @@ fn places(path: &str, text: &str) -> Vec<Range<usize>> {
     places
 }
 
+/// Whether the text ends with a pattern of `PLACES`. Each call matches the pattern's last character.
 fn ends_with(text: &str, pattern: &str) -> bool {
     let pattern = pattern.trim_end();
     let text = text.trim_end();
@@ -108,6 +111,7 @@ fn ends_with(text: &str, pattern: &str) -> bool {
         return text.strip_suffix(last).is_some_and(|rest| ends_with(rest, before));
     }
 
+    // The text before `*` can be part of the name too, as in `postbox*`, so every length of the rest is tried.
     let name_start =
         text.trim_end_matches(|character: char| character.is_ascii_alphanumeric() || "-/".contains(character));
     (name_start.len()..=text.len()).any(|end| ends_with(&text[..end], before))

@@ -106,6 +106,7 @@ impl Audit {
             }
         }
 
+        // Each delivered event that matched no committed one is a phantom. `delivered` does not include the id conflicts.
         Mismatch { lost, phantom: self.id_conflicts + self.delivered - arrived }
     }
 }
@@ -224,6 +225,7 @@ impl Listener {
             let newest_ms = newest_ms.clone();
             move || {
                 let mut audit = Audit::default();
+                // Once `finish` is called, this is the topic's number of messages, including duplicates.
                 let mut end = None;
 
                 loop {
@@ -375,6 +377,7 @@ pub(crate) fn parse(message: &BorrowedMessage<'_>) -> Result<Seen> {
     // The key is a decimal number, or a UUID whose last group is one. A tenant's name and a slash may precede it.
     let key = message.key().and_then(|k| std::str::from_utf8(k).ok()?.rsplit(['-', '/']).next()?.parse().ok());
 
+    // The digits are searched for, because the white space around the colon depends on what wrote the JSON.
     let payload = message.payload().unwrap_or_default();
     let digits = payload.strip_prefix(b"{\"seq\"").map(|rest| {
         let start = rest.iter().position(u8::is_ascii_digit).unwrap_or(rest.len());
@@ -383,6 +386,7 @@ pub(crate) fn parse(message: &BorrowedMessage<'_>) -> Result<Seen> {
     let seq = text(digits).and_then(|d| d.parse().ok());
 
     let headers = message.headers().context("a message without headers")?;
+    // Debezium calls the header `id`.
     let id = headers.iter().find(|h| matches!(h.key, "event_id" | "id")).and_then(|h| text(h.value));
     let event_id = id.and_then(|id| u128::from_str_radix(&id.replace('-', ""), 16).ok());
 

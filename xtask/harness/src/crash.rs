@@ -141,6 +141,7 @@ impl Writers {
         let stop = Arc::new(AtomicBool::new(false));
         let mut tasks = JoinSet::new();
         for w in 0..WRITERS {
+            // Each writer gets a random sequence of its own. The `+ 1` keeps the first from sharing the seed of the kills.
             tasks.spawn(write(world.url().to_owned(), Rng::new(seed ^ (w + 1)), stop.clone(), reconnect));
         }
         Ok(Writers { tasks, stop })
@@ -170,7 +171,8 @@ fn early_takeovers(relays: &[Relay]) -> usize {
     relays.iter().map(|relay| relay.count_log_lines(&["taking over early"])).sum()
 }
 
-/// Prints the result, and fails unless exactly the journal's events arrived in per-key order.
+/// Prints the result, and fails unless exactly the journal's events arrived in per-key order. Duplicates pass here, because
+/// delivery is at least once.
 async fn verify(world: &World, listener: Listener, run: Run) -> Result<Audit> {
     let Run { kills, seed, stalls_ms, repeat_stall_ms_max, early_takeovers } = run;
     let journal = journal(world).await?;
@@ -196,7 +198,7 @@ async fn verify(world: &World, listener: Listener, run: Run) -> Result<Audit> {
     Ok(audit)
 }
 
-/// Waits until as many events have arrived as were written.
+/// Waits until as many events have arrived as were written. A timeout is no error, so that `verify` can report the losses.
 async fn wait_for_all_events(world: &World, listener: &Listener) -> Result<()> {
     let written: i64 = world.connect().await?.query_one("SELECT count(*) FROM app.journal", &[]).await?.get(0);
     if !listener.wait_for(written as u64, WAIT_TIMEOUT) {
@@ -205,6 +207,7 @@ async fn wait_for_all_events(world: &World, listener: &Listener) -> Result<()> {
     Ok(())
 }
 
+/// `race` publishes before it updates the aggregate's row, which keeps the order only with the setting `commit_order`.
 const CREATE_TABLES: &str = "SELECT postbox.set_commit_order(true);
 CREATE SCHEMA app;
 CREATE TABLE app.aggregate (id bigint PRIMARY KEY, version bigint NOT NULL) WITH (fillfactor = 50);
@@ -217,7 +220,8 @@ const EVENT: &str = "WITH event AS (
     VALUES ('order', $1::bigint::text, $2, 'order.changed', $3::text::json) RETURNING event_id)
   INSERT INTO app.journal SELECT $1, $2, event_id FROM event";
 
-/// Publishes an event for the version after the aggregate's next one, without locking the aggregate.
+/// Publishes an event for the version after the aggregate's next one, without locking the aggregate. The next version is
+/// left for the transaction that overtakes this one in `race`.
 const PUBLISH_FIRST: &str =
     "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)
   SELECT 'order', id::text, version + 2, 'order.changed', json_build_object('seq', version + 2)
@@ -274,7 +278,8 @@ async fn write_while_connected(url: &str, random: &mut Rng, stop: &AtomicBool) -
     Ok(())
 }
 
-/// One transaction publishes before its update, and another one commits an event of that aggregate in between.
+/// One transaction publishes before its update, and another one commits an event of that aggregate in between. The event
+/// that was inserted first commits last, and so must be delivered last.
 async fn race(slow: &mut Client, fast: &mut Client, statements: &Statements, aggregate: i64) -> Result<()> {
     let Statements { change, event, .. } = statements;
 

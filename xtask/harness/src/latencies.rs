@@ -48,6 +48,7 @@ impl Latencies {
 
     /// Returns the latency histogram of `events`, in microseconds.
     pub(crate) fn of(&self, events: Range<u64>) -> Result<Histogram<u64>> {
+        // The histogram keeps three significant digits.
         let mut latencies = Histogram::new(3)?;
         for n in events.start as usize..events.end as usize {
             // An event can arrive before the writer sees COMMIT return. That counts as zero latency.

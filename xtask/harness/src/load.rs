@@ -18,7 +18,7 @@ pub(crate) const INSERT: &str =
     "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, headers)
     VALUES ('order', $1, $2, 'order.placed', $3::text::json, '{\"correlation_id\": \"7c9e6679-7425-40de-944b-e07fc1f90ae7\"}')";
 
-/// Returns the key and sequence number of event `n`.
+/// Returns the key and sequence number of event `n`. The database generates the event's id, so the audit accepts any.
 pub(crate) fn nth_event(n: u64) -> Seen {
     Seen { key: n % KEYS, seq: n / KEYS + 1, event_id: Seen::ANY_ID }
 }
@@ -31,6 +31,7 @@ pub(crate) fn number(seen: Seen) -> u64 {
 /// Builds a JSON payload of `bytes` bytes that contains the sequence number.
 pub(crate) fn payload(seq: u64, bytes: usize) -> String {
     let head = format!("{{\"seq\":{seq},\"fill\":\"");
+    // The closing quote and brace take two bytes.
     let width = bytes.saturating_sub(head.len() + 2);
     format!("{head}{:x<width$}\"}}", "")
 }
@@ -96,6 +97,7 @@ pub(crate) async fn all(mut tasks: JoinSet<Result<()>>) -> Result<()> {
     Ok(())
 }
 
+/// Repeats `nth_event` and `payload` in SQL. It is a procedure, because a function cannot commit. `past` is exclusive.
 const FILL: &str = "CREATE SCHEMA IF NOT EXISTS app;
 CREATE OR REPLACE PROCEDURE app.fill(first bigint, past bigint, step bigint, size integer) LANGUAGE plpgsql AS $$
 DECLARE head text;

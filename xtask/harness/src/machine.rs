@@ -114,6 +114,7 @@ mod tests {
         let busy_before = busy().unwrap();
         let ours_before = ours().unwrap();
 
+        // Scanning `/proc` is itself the work that uses the CPU.
         let start = Instant::now();
         while ours().unwrap() - ours_before < 20 {
             assert!(start.elapsed().as_secs() < 60, "0.2 s of CPU time was not counted");

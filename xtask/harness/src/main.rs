@@ -52,6 +52,7 @@ enum Task {
 
 fn main() -> ExitCode {
     let task = Task::parse();
+    // These commands print their results as JSON, so `exit_code` also reports their failure in a line of JSON.
     let prints_json = matches!(task, Task::Crash(_) | Task::Bench { .. } | Task::Installation(_));
     xtask::exit_code(prints_json, || run(task))
 }
@@ -73,6 +74,7 @@ fn run(task: Task) -> Result<()> {
 mod tests {
     use super::*;
 
+    /// `harness_runs` lists the command lines that the full test tier passes to this program.
     #[test]
     fn every_run_is_a_valid_command() {
         for run in xtask::harness_runs() {

@@ -28,6 +28,7 @@ pub(crate) struct ReceiveWorld {
     pub(crate) written: u64,
     binary: PathBuf,
     folder: tempfile::TempDir,
+    /// The destination on any broker other than Kafka. `None` for `kafka` and `queue`.
     target: Option<Box<dyn Target>>,
     _kafka: Option<Kafka>,
     _publisher: Postgres,
@@ -70,6 +71,7 @@ impl ReceiveWorld {
 
         let folder = tempfile::tempdir()?;
         let full_config = format!("{stream}{receive}");
+        // The relay gets the consumer's section only if it fills the queue. Otherwise, it would also run the receiver.
         std::fs::write(folder.path().join("relay.toml"), if broker == "queue" { &full_config } else { &stream })?;
         std::fs::write(folder.path().join("postbox.toml"), &full_config)?;
         shell::output(postbox(binary, folder.path(), &["migrate"]))?;
@@ -96,6 +98,7 @@ impl ReceiveWorld {
         self.spawn(&self.binary, &["receive"])
     }
 
+    /// Starts the harness's own binary as a worker. Despite its name, `Relay` holds any child process with its log.
     pub(crate) fn worker(&self) -> Result<Relay> {
         self.spawn(&std::env::current_exe()?, &["worker", &self.consumer_url])
     }

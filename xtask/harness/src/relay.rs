@@ -24,6 +24,7 @@ impl Relay {
     pub(crate) fn spawn(mut command: Command, log: PathBuf) -> Result<Relay> {
         let file = File::options().create(true).append(true).open(&log)?;
         command.stdin(Stdio::null()).stdout(file.try_clone()?).stderr(file);
+        // The harness starts relays through `setpriv`, so that the kernel kills them however the harness exits.
         let child = command.spawn().context("cannot start the relay; hint: install util-linux for `setpriv`")?;
         Ok(Relay { child, log, clean_exit: 0 })
     }
@@ -55,6 +56,7 @@ impl Relay {
 
     /// Sends SIGTERM without waiting.
     pub(crate) fn terminate(&self) -> Result<()> {
+        // The standard library can send only SIGKILL.
         let term = Command::new("kill").args(["-TERM", &self.pid().to_string()]).status()?;
         ensure!(term.success(), "kill -TERM exited with {term}");
         Ok(())
@@ -90,7 +92,7 @@ impl Relay {
         Ok(times.own * machine::TICK_US)
     }
 
-    /// Peak resident memory.
+    /// Peak resident memory in MiB, rounded to one decimal.
     pub(crate) fn rss_max_mb(&self) -> Result<f64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid()))?;
         let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"));

@@ -24,7 +24,8 @@ pub(crate) fn share(words: &[String]) -> Result<()> {
 pub(crate) fn until_interrupted() -> Result<()> {
     let postgres = Postgres::start(PgVersion::installed())?;
     let kafka = Kafka::start()?;
-    kafka.create_topic("order", 6, &[])?; // the topic that the README's example uses
+    // An event's default topic is its aggregate type, which is `order` in the examples. The topic has six partitions.
+    kafka.create_topic("order", 6, &[])?;
 
     println!("{}", json!({ "postgres": postgres.admin_url(), "kafka": kafka.bootstrap() }));
     eprintln!("data and logs: {}, {}", postgres.folder().display(), kafka.folder().display());

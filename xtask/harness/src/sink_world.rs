@@ -71,6 +71,7 @@ impl SinkWorld {
     pub(crate) async fn write(&mut self, count: u64, aggregates: u64, size: usize) -> Result<()> {
         let first = self.written;
         let last = self.written + count - 1;
+        // The JSON around the padding takes about 24 bytes.
         let sql = format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) \
              SELECT 'order', (n % {aggregates})::text, 'order.changed', \
@@ -84,6 +85,8 @@ impl SinkWorld {
     /// The events that the relays have recorded as published. Cheap enough to poll.
     pub(crate) async fn published(&self) -> Result<u64> {
         // The cursor is the relay's saved position. `held` tracks the events that it has passed without publishing them.
+        // Only `write` inserts events, so the ids count from 1 without gaps. A held row that is `done` has been published
+        // since.
         let sql = "SELECT (SELECT coalesce(max(max_id), 0) FROM postbox.cursor) \
                    - (SELECT count(*) FROM postbox.held WHERE state <> 'done')";
         Ok(self.client.query_typed_one(sql, &[]).await?.get::<_, i64>(0).max(0) as u64)

@@ -106,7 +106,8 @@ impl SourceWorld {
                     empty => empty.insert(world::start_postgres(self.setup)?),
                 };
 
-                // A database cannot be dropped while one of its slots has a reader.
+                // A database cannot be dropped while a replication slot of it has a reader. This waits up to 60 s for
+                // each to exit.
                 server
                     .execute("postgres", "SELECT pg_terminate_backend(active_pid, 60000) FROM pg_replication_slots")?;
                 server.execute("postgres", "DROP DATABASE IF EXISTS shop WITH (FORCE)")?;

@@ -87,6 +87,7 @@ impl TenantWorld {
 
         let url = world.listing_url();
         let relay_url = log_in_as(layout.database(), &url, RELAY_ROLE).await?;
+        // Migrations use the default file, and relays the one that logs in as `RELAY_ROLE`.
         world.configure("postbox.toml", &url, shared.setup.relay, settings)?;
         world.configure("relay.toml", &relay_url, shared.setup.relay, settings)?;
         Ok(world)
@@ -115,6 +116,7 @@ impl TenantWorld {
         let mut session = self.connect().await?;
         let has_template = self.layout == Layout::PostgresDatabases;
         if has_template {
+            // Copying one migrated database saves a migration per tenant. The tenant `template` is never listed.
             session.execute(&format!("CREATE DATABASE {SHOP}_template")).await?;
             self.run_postbox(&["migrate", "--tenant", "template"])?;
         }

@@ -55,6 +55,7 @@ impl World {
     /// Builds the binary, starts the servers, migrates a fresh database and makes the topic.
     pub(crate) fn start(setup: Setup) -> Result<World> {
         // An optimized harness has built the relay with all connectors already.
+        // Both are release builds, because `false` stands for `is_debug`.
         let binary = if cfg!(debug_assertions) { builds::default_relay()? } else { builds::full_relay(false)? };
 
         eprintln!("starting PostgreSQL (fsync on) and Kafka");
@@ -70,10 +71,12 @@ impl World {
 
         let database = postgres.create_database().rsplit('/').next().unwrap_or_default().to_owned();
         let standby = setup.standby.then(|| standby(&postgres, None)).transpose()?;
+        // The URL names both servers, and `target_session_attrs` selects whichever is the primary.
         let hosts = std::iter::once(&postgres).chain(&standby).map(|server| format!("127.0.0.1:{}", server.port()));
         let hosts = hosts.collect::<Vec<_>>().join(",");
         let url = format!("postgres://postgres@{hosts}/{database}?sslmode=disable&target_session_attrs=read-write");
 
+        // This pooler hands out its server sessions in rotation, which exposes any reliance on session state.
         let pooler = setup.pooler.then(|| PgBouncer::start_rotating(postgres.port())).transpose()?;
         let world = World { postgres, standby, kafka, pooler, binary, folder: tempfile::tempdir()?, url, setup };
 
@@ -124,7 +127,7 @@ impl World {
         self.kafka.iter().map(Kafka::bootstrap).collect::<Vec<_>>().join(",")
     }
 
-    /// Kills the primary, promotes the standby, and starts a new standby on the old primary's port.
+    /// Kills the primary, promotes the standby, and starts a new standby on the old primary's port, so the URL stays valid.
     pub(crate) fn fail_over(&mut self) -> Result<()> {
         let promoted = self.standby.take().context("there is no standby")?;
         let mut old = std::mem::replace(&mut self.postgres, promoted);

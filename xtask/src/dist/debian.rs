@@ -28,12 +28,14 @@ pub(super) fn build(prefix: &Path, time: &str, output: &Path) -> Result<PathBuf>
     let size_kb = size.split_whitespace().next().unwrap_or_default();
     write(&root.join("DEBIAN/control"), &control(architecture.trim(), size_kb, &libraries))?;
 
+    // `etc` is left out, because dpkg keeps the checksums of conffiles itself.
     let files = run("find", &["lib", "usr", "-type", "f"])?;
     let mut files = Vec::from_iter(files.lines());
     files.sort_unstable();
     write(&root.join("DEBIAN/md5sums"), &run("md5sum", &files)?)?;
 
     run("chmod", &["-R", "u=rwX,go=rX", "."])?;
+    // This file is for the service's secrets, such as the database URL.
     run("chmod", &["600", "etc/postbox/postbox.env"])?;
 
     let package = output.join(format!("postbox_{VERSION}_{}.deb", architecture.trim()));

@@ -73,6 +73,8 @@ pub fn build(options: &Options) -> Result<Artifacts> {
         None
     };
 
+    // Only the tarball gets these files from `prefix`, so they are added after the Debian package is built. The package
+    // installs under `/usr`, and has its configuration in `/etc/postbox`.
     let unit = read("deploy/systemd/postbox.service")?.replace("=/usr/bin/", "=/usr/local/bin/");
     write(&prefix.join("lib/systemd/system/postbox.service"), &unit)?;
     for file in CONFIGURATION {
@@ -137,6 +139,7 @@ fn stage(binary: &Path, prefix: &Path) -> Result<()> {
     for file in ["LICENSE-MIT", "LICENSE-APACHE"] {
         write(&documents.join(file), &read(file)?)?;
     }
+    // Debian expects these files to be compressed. `-n` omits their timestamps, which keeps the archives reproducible.
     shell::run(shell::command_in(prefix, "gzip", &["-9nr", "share/man", "share/doc/postbox/changelog"]))
 }
 

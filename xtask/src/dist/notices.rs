@@ -12,8 +12,10 @@ const NAMES: [&str; 5] = ["LICENSE", "LICENCE", "COPYING", "COPYRIGHT", "NOTICE"
 /// Lists each crate with its licence, and then each distinct licence text with the crates that ship it.
 pub(super) fn text() -> Result<String> {
     let mut tree = shell::cargo(&["tree", "--locked", "--package=postbox-relay", "--features=full"]);
+    // Build dependencies and procedural macros run at compile time, and are not in the binary.
     tree.args(["--edges=normal,no-proc-macro", "--prefix=none"]);
     let tree = shell::output(tree)?;
+    // `cargo tree` appends `(*)` to a crate whose dependencies it has already shown.
     let linked = BTreeSet::from_iter(tree.lines().map(|line| line.trim_end_matches(" (*)")));
 
     let mut notices = String::from("The postbox binary contains these libraries:\n\n");
@@ -32,6 +34,7 @@ pub(super) fn text() -> Result<String> {
         }
     }
 
+    // The binary embeds this JavaScript library, of which Cargo knows nothing.
     notices += "uPlot v1.6.32 (the dashboard's charts): MIT\n";
     let licence = super::read("crates/postbox-relay/dashboard/vendor/LICENSE")?;
     users_by_text.entry(licence.trim().into()).or_default().insert("uPlot v1.6.32".into());

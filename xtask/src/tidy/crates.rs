@@ -39,7 +39,7 @@ struct Dependency<'a> {
 /// No crate has a dependency that `ALLOWED` omits.
 pub(super) fn dependencies(tree: &Tree) -> Vec<String> {
     let mut problems = Vec::new();
-    // The library's quick start is a user's program.
+    // The quick start in `clients/` stands for a user's program, so the workspace's rules do not apply to it.
     for (path, text) in tree.ending("/Cargo.toml").filter(|(path, _)| !path.starts_with("clients/")) {
         let name = text.lines().find_map(|l| l.strip_prefix("name = \"")).map_or("", |n| n.trim_end_matches('"'));
         let Some((_, code, tests)) = ALLOWED.iter().find(|(crate_, ..)| *crate_ == name) else {
@@ -93,6 +93,7 @@ mod tests {
 
         let planted = "[dependencies]\npostbox-relay = { workspace = true }\n";
         assert_eq!(manifest("postbox-sinks", planted).len(), 1);
+        // The dependency is on line 4, because `manifest` puts two lines before it.
         assert!(manifest("postbox-sinks", planted)[0].starts_with("crates/x/Cargo.toml:4: "));
     }
 

@@ -102,6 +102,7 @@ fn join(from: &str, target: &str) -> String {
     parts.join("/")
 }
 
+/// Derives anchors as GitHub does: in lower case, without punctuation, and with hyphens for spaces.
 fn has_heading(text: &str, anchor: &str) -> bool {
     let slug = |heading: &str| -> String {
         let title = heading.trim_start_matches('#').trim().to_lowercase();

@@ -144,6 +144,7 @@ impl Crate {
     }
 
     fn resolve_modules(&self, path: &[String]) -> Vec<ModulePath> {
+        // A known module needs no lookup. Any other path may still reach a module through an import.
         if self.modules.contains_key(path) {
             return vec![path.to_vec()];
         }
@@ -157,7 +158,9 @@ impl Crate {
         match &entry.kind {
             Kind::Module => vec![Definition::Module(path)],
             Kind::Item => vec![Definition::Item(path)],
-            Kind::Import(source) if source.starts_with(&path) && !self.modules.contains_key(&path) => Vec::new(), // `use a::a`
+            // `rust::absolute` treats another crate's name as a child of this module. So `use a::a` and `use a` appear to
+            // import from themselves, and resolving them would never end.
+            Kind::Import(source) if source.starts_with(&path) && !self.modules.contains_key(&path) => Vec::new(),
             Kind::Import(source) if *source == path => Vec::new(),
             Kind::Import(source) => self.resolve(source),
         }
@@ -176,7 +179,8 @@ impl Crate {
             let path = format!("{prefix}{}", entry.name);
             let mut definitions = self.definitions(module, entry);
             if definitions.is_empty() {
-                definitions.push(Definition::Item(Vec::new())); // from another crate
+                // The item is from another crate. Its empty path matches no type, so no methods are listed for it.
+                definitions.push(Definition::Item(Vec::new()));
             }
 
             for definition in definitions {

@@ -31,6 +31,7 @@ const STACKS: &[Stack] = &[
             &["commands"],
             &["cli"],
         ],
+        // Helper modules such as `escape` and `failure` belong to no layer.
         is_complete: false,
     },
     Stack {
@@ -94,7 +95,8 @@ impl Stack {
     fn problems(&self, file: &str, text: &str) -> Vec<String> {
         let parent = rust::module_of(&format!("{}mod.rs", self.folder));
         let module = rust::module_of(file);
-        let Some(layer) = module.get(parent.len()) else { return Vec::new() }; // the folder's own file joins the layers
+        // The folder's `mod.rs` or `lib.rs` is in no layer, and may use all of them.
+        let Some(layer) = module.get(parent.len()) else { return Vec::new() };
 
         let Some(row) = self.row(layer) else {
             let problem = format!("{file}:1: `{layer}` is in no layer; hint: add it to {}", file!());
@@ -133,6 +135,7 @@ fn find_paths(tokens: TokenStream, module: &ModulePath, found: &mut Vec<(usize, 
             ([.., TokenTree::Ident(_), TokenTree::Punct(a), TokenTree::Punct(b)], _)
                 if a.as_char() == ':' && b.as_char() == ':' => {} // the middle of a path
             (_, TokenTree::Ident(start)) if start == "crate" || start == "super" => {
+                // A lone `crate` or `super` is a visibility, as in `pub(crate)`.
                 let paths = expand(&tokens[index..]).into_iter().filter(|path| path.len() > 1);
                 found.extend(paths.map(|path| (start.span().start().line, rust::absolute(module, &path))));
             }
@@ -155,6 +158,7 @@ fn expand(tokens: &[TokenTree]) -> Vec<ModulePath> {
             let is_comma = |token: &TokenTree| matches!(token, TokenTree::Punct(punct) if punct.as_char() == ',');
             list.split(is_comma).flat_map(expand).collect()
         }
+        // Anything else, such as the `*` of a glob, ends the path. One empty suffix keeps the caller's prefix.
         _ => vec![Vec::new()],
     }
 }
@@ -170,6 +174,7 @@ mod tests {
     #[test]
     fn an_upward_import_is_found() {
         let problems = |line| problems("postbox-relay/src/service/a.rs", line);
+        // `config` and `streams` are below `service`, while `cli` and `http` are above it. The other names are in no layer.
         assert_eq!(["use crate::config::run;", "use crate::{client, streams};"].map(problems), [0, 0]);
         assert_eq!(["use crate::cli::Cli;", "use crate::{escape, http};"].map(problems), [1, 1]);
     }

@@ -23,6 +23,7 @@ impl Tree {
     pub(crate) fn of_repository() -> Result<Tree> {
         let list = shell::output(shell::command("git", &["ls-files", "-co", "--exclude-standard", "-z"]))?;
         let read = |path: &str| {
+            // Git still lists a tracked file that was deleted from the working tree.
             let bytes = std::fs::read(shell::root().join(path)).ok()?;
             let text = String::from_utf8(bytes).unwrap_or_default();
             Some((path.to_string(), text))
@@ -66,6 +67,7 @@ pub(crate) fn run() -> Result<()> {
     println!("{}", json!({ "files": tree.len(), "problems": problems.len() }));
 
     if !problems.is_empty() {
+        // `Reported` tells the caller that the JSON result line is already printed.
         bail!(Reported(format!("{} problems", problems.len())));
     }
     Ok(())

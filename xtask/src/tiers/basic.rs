@@ -15,6 +15,7 @@ const EXCLUDED: [&str; 4] = ["postbox-consumer", "xtask", "xtask-harness", "xtas
 const THREADS: &str = "8";
 
 pub(super) fn run(arguments: &[String], report: &mut Report) -> Result<()> {
+    // The script prints the version and the folder of an installed PostgreSQL, or nothing.
     let postgres = shell::output(shell::command("sh", &["crates/postbox-testkit/resources/find-postgres.sh"]))?;
     let postgres = postgres.trim().split_once(' ');
     match postgres {
@@ -33,6 +34,7 @@ pub(super) fn run(arguments: &[String], report: &mut Report) -> Result<()> {
     }
 
     let mut tests = cargo_test(postgres.is_some());
+    // Tests with `full_tier` in their name are slow or need further tools, and run only in the full tier.
     tests.args(["--no-fail-fast", "--", "--skip", "full_tier"]).args(arguments);
     if std::env::var_os("RUST_TEST_THREADS").is_none() {
         tests.env("RUST_TEST_THREADS", THREADS);

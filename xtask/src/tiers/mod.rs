@@ -50,6 +50,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
+    /// The nextest profile. Only the tiers with servers use it, so the absence of `--servers` means `--full` or `--only`.
     fn profile(&self) -> Profile {
         match (self.servers, self.conformance) {
             (true, true) => Profile::Conformance,
@@ -58,6 +59,7 @@ impl Options {
         }
     }
 
+    /// The chosen tier, as the set of system packages that it needs. `Build` is the basic tier.
     fn level(&self) -> Level {
         if self.release_checks {
             Level::Release
@@ -112,6 +114,7 @@ fn with_servers(options: &Options, report: &mut Report) {
     if options.servers {
         report.tests("tests", || Tests::new(options.profile(), &[]));
         report.tests("documentation tests", || Ok(Tests::documentation()));
+        // This profile does not build the simulator, which is slow to compile and uses no server.
         report.left_out("the engine and the simulator. Run `cargo x test`");
         if options.conformance {
             report.left_out("the other end-to-end tests. Run `cargo x test --servers`");
@@ -122,6 +125,7 @@ fn with_servers(options: &Options, report: &mut Report) {
     }
 }
 
+/// Runs the tests of all these parts in one nextest run, and then each part's other steps.
 fn run_parts(parts: &[&Part], report: &mut Report) {
     if let Some(filterset) = parts::filterset(parts) {
         report.tests("tests", || Tests::new(Profile::Full, &["--filterset".into(), filterset]));
@@ -139,6 +143,7 @@ fn release_checks(report: &mut Report) {
         Tests::new(Profile::Full, &["each_releases_tests_pass".into()])
     });
     report.step("optimized simulator", || shell::run(shell::cargo(&["x", "sim", "--seeds", "5000"])));
+    // This checks that the Cargo feature `full`, which users install, contains every sink.
     report.step("packaged build", lean::check_full);
     report.step("installations", || shell::run(shell::cargo(&["x", "installation"])));
 }

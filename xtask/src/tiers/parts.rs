@@ -56,6 +56,7 @@ pub(super) const PARTS: &[Part] = &[
         "mysql",
         &["mysql", "mariadb"],
         &[
+            // The parts `receive` and `postbox` have their own runs on MySQL, for the queue and the Rust library.
             OnMysql("test(mysql) - test(receive::) - test(libraries::)"),
             Harness("crash --kills 3 --source mysql,mysql-table,mysql-table-delete"),
         ],
@@ -102,6 +103,7 @@ pub(super) const PARTS: &[Part] = &[
         .and("package(=postbox) | binary(~released)"),
     Part::new("typescript", &["typescript", "drizzle", "nestjs"], &[]),
     Part::new("python", &["python", "django", "sqlalchemy"], &[]),
+    // As a word, "go" would also select names such as `messages_at_the_size_limit_go_in_separate_requests`.
     Part::new("go", &[], &[]).and("test(/::go::|::go_|_go(_full_tier)?$/)"),
     Part::new("java", &["java", "spring"], &[]),
     Part::new("postbox-consumer", &[], &[]).and("package(=postbox-consumer)"),

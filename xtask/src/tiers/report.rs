@@ -72,6 +72,7 @@ impl Report {
             line["error"] = error.as_str().into();
         }
         println!("{line}");
+        // `Reported` keeps `cargo x` from printing a second JSON line for this failure.
         error.map_or(Ok(()), |error| Err(Reported(error).into()))
     }
 }

@@ -82,7 +82,7 @@ impl Tests {
         Tests(cargo)
     }
 
-    /// Any `cargo test` command.
+    /// Any `cargo test` command. It has no profile, so it must not inherit a tier from the environment.
     pub(super) fn with_cargo(mut command: Command) -> Tests {
         command.env_remove(TIER_VARIABLE);
         Tests(command)
@@ -127,6 +127,7 @@ impl Results {
 }
 
 /// Parses a line such as `PASS [   1.250s] ( 7/90) postbox::it inbox::accepts_once`.
+/// Nextest prints `LEAK` for a test that has passed, but whose child process still holds its output open.
 fn duration_and_name(line: &str) -> Option<(Duration, String)> {
     let (seconds, rest) =
         ["PASS [", "LEAK ["].iter().find_map(|status| line.strip_prefix(status))?.split_once("s] ")?;
@@ -160,6 +161,7 @@ mod tests {
         ] {
             results.add(line);
         }
+        // Only the summary and the last line count, and a timeout is a failure.
         assert_eq!((results.passed, results.failed, results.ignored), (99, 3, 1));
         assert_eq!(results.durations, [(Duration::from_millis(1_250), "postbox::it inbox::accepts_once".into())]);
     }

@@ -9,13 +9,13 @@ use anyhow::Result;
 pub(super) enum Step {
     /// A `cargo x` command that starts servers, such as a crash run.
     Harness(&'static str),
-    /// The MariaDB tests that this filterset selects, on MySQL.
+    /// Runs the MariaDB tests that this nextest filter expression selects against MySQL instead.
     OnMysql(&'static str),
     /// Simulates the engine under the fault schedules of 5,000 seeds.
     Simulation,
     /// Small benchmarks, which must lose, reorder and duplicate nothing.
     AuditedBenchmarks,
-    /// The README's demo as it is printed, and the way to Kafka on the optimized build.
+    /// Runs the README's demo as it is printed, and the manual's steps from PostgreSQL to Kafka on an optimized build.
     Readme,
     /// A build without a feature must reject a configuration that needs it.
     LeanBuilds,
@@ -44,10 +44,12 @@ fn on_mysql(filterset: &str) -> Result<Tests> {
     let home = std::env::var_os("TEST_MYSQL").map_or_else(|| shell::target().join("services/mysql"), Into::into);
     tools::from_conda(&home, "mysql-server", "mysqld")?;
 
+    // With `TEST_MYSQL`, the testkit starts that installation wherever a test asks for MariaDB.
     Ok(Tests::new(Profile::Full, &["--filterset".into(), filterset.into()])?.env("TEST_MYSQL", home))
 }
 
 fn simulation() -> Result<()> {
+    // `true` selects the debug build that the tests use. The program's arguments select the seeds.
     shell::run(shell::command_in(&shell::root(), builds::simulator(true)?, &["0", "5000"]))
 }
 

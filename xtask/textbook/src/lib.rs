@@ -90,6 +90,7 @@ fn send(producer: &FutureProducer, topic: &str, row: &Row) -> Result<DeliveryFut
     let id: i64 = row.get(0);
     let [aggregate_type, aggregate_id, event_type, payload, custom]: [&str; 5] = [1, 2, 3, 4, 5].map(|n| row.get(n));
 
+    // The row's id is an integer, so it is padded to a UUID to give the header the same size as postbox's.
     let event_id = format!("00000000-0000-8000-8000-{id:012x}");
     let outbox_id = id.to_string();
     let standard = [

@@ -19,10 +19,12 @@ pub(super) fn run(scale: Scale) -> Result<()> {
     let url = server.url(DATABASE);
     let folder = tempfile::tempdir()?;
 
+    // `small` selects a short trial run, which uses a debug build.
     let mut migrate = postbox(&builds::full_relay(scale.small)?, folder.path(), &["migrate"]);
     migrate.env("DATABASE_URL", &url);
     shell::run(migrate)?;
 
+    // Half-empty pages leave room for HOT updates, so the UPDATE adds little to the measured cost.
     let create_accounts = format!(
         "CREATE TABLE account (id bigint PRIMARY KEY, version bigint NOT NULL) WITH (fillfactor = 50);
          INSERT INTO account SELECT n, 0 FROM generate_series(1, {KEYS}) n;
@@ -47,6 +49,7 @@ pub(super) fn run(scale: Scale) -> Result<()> {
         pgbench::rate(&url, &script, scale.time(TIME))
     };
 
+    // The measurements alternate, and `ratio` takes the median of the rounds' ratios, so a drift in speed affects both.
     let mut without = Vec::new();
     let mut with = Vec::new();
     for _ in 0..scale.rounds(9) {

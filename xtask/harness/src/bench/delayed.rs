@@ -35,6 +35,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let fill = i32::try_from(scale.size.saturating_sub(24))?;
     let step = within.as_secs_f64() / events as f64;
     let setup_start = Instant::now();
+    // Event `n` gets the key and sequence number of `nth_event(n)`, which the audit expects. It is due `n` steps after
+    // the setup time.
     let sql = format!(
         r#"INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload, available_at)
          SELECT 'order', (n % {KEYS})::text, n / {KEYS} + 1, 'order.reminded',
@@ -44,6 +46,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     );
     client.execute(&sql, &[&fill, &setup_time.as_secs_f64(), &step]).await?;
 
+    // Wait until the relay has moved every event to `held`, so that this work is not part of the measured lateness.
     let delayed = "SELECT sum(delayed)::bigint FROM postbox.lag";
     while client.query_one(delayed, &[]).await?.get::<_, Option<i64>>(0) != Some(events.cast_signed()) {
         ensure!(setup_start.elapsed() < setup_time, "events became due during setup; hint: lower --events");
@@ -56,10 +59,12 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     ensure!(due_in_s > 0.0, "events became due during setup; hint: lower --events");
     let first_due = Instant::now() + Duration::from_secs_f64(due_in_s);
     let cpu_monitor = CpuMonitor::start()?;
+    // Each latency counts from the event's due time instead of its commit.
     for n in 0..events {
         latencies.begins(n, first_due + Duration::from_secs_f64(n as f64 * step));
     }
 
+    // The timeout limits the time without a new event, so it must cover the wait for the first one.
     let arrived =
         listener.wait_for(events, first_due.saturating_duration_since(Instant::now()) + Duration::from_secs(30));
     let took = first_due.elapsed().as_secs_f64();
@@ -67,6 +72,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         bail!("{} of {events} arrived:\n{}", listener.delivered(), relay.log_tail());
     }
 
+    // This is the CPU that processes outside the benchmark have used, which shows a disturbed run.
     let foreign_cores = cpu_monitor.foreign_cores()?;
     let cpu = relay.cpu_us()?;
     let rss_mb = relay.rss_max_mb()?;
@@ -88,5 +94,6 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         ("relay_cpu_us_per_event", round(cpu as f64 / events as f64).into()),
         ("foreign_cores", foreign_cores.into()),
     ];
+    // `report` prints the figures, and fails if an event was lost, reordered or duplicated.
     report(&world, "delayed", figures, &audit, (0..events).map(nth_event)).await
 }

@@ -47,6 +47,7 @@ pub(super) async fn open_transaction(scale: Scale) -> Result<()> {
     let without = drain(&world, 1, events)?;
 
     let holder = world.connect().await?;
+    // A transaction appears in other sessions' snapshots only once it has an id, which this function assigns.
     holder.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
     load::fill(&world, 1 + events, 1 + 2 * events, size).await?;
     let with = drain(&world, 1 + events, events)?;
@@ -103,6 +104,7 @@ pub(super) fn drain_into(
     let mut first = None;
     let mut last_progress = Instant::now();
     while samples.last().is_none_or(|sample| sample.events < events) {
+        // Samples are frequent until the first event arrives, because they set the precision of `first_event_ms`.
         std::thread::sleep(if first.is_none() { Duration::from_millis(2) } else { SAMPLE_INTERVAL });
         let now = start.elapsed().as_secs_f64();
         let arrived = audit::messages(&client, topic)?.saturating_sub(before);
@@ -152,6 +154,7 @@ pub(super) fn drain_into(
 
 /// Returns the time at which the count reached `goal`, interpolating linearly between samples.
 fn reached(samples: &[Sample], goal: u64) -> f64 {
+    // For a goal of 0, the first sample matches, and it has no predecessor.
     let index = samples.iter().position(|sample| sample.events >= goal).unwrap_or(samples.len() - 1).max(1);
     let before = samples[index - 1];
     let after = samples[index];

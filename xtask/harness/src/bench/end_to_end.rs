@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
 const WRITERS: u64 = 8;
-/// Two databases, the broker and four more processes share the machine.
+/// The rate is low, because two databases, the broker and four more processes share the machine.
 const EVENTS_PER_S: u64 = 200;
 const WARM_UP: Duration = Duration::from_secs(30);
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -32,6 +32,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let mut processes = [world.relay()?, world.receiver()?, world.worker()?];
     let cpu_monitor = CpuMonitor::start()?;
 
+    // `scale.pause` and `scale.time` both shorten a period in a small run, but only `time` follows `--seconds`.
     let written_in = |time: Duration| (EVENTS_PER_S as f64 * time.as_secs_f64()) as u64;
     let warm_up = written_in(scale.pause(WARM_UP));
     let events = warm_up + written_in(scale.time(Duration::from_secs(30)));
@@ -47,9 +48,12 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
+    // A phantom is an effect without an event in the outbox.
     let (audit, mismatch) = world.audit_effects().await?;
     ensure!(mismatch.lost + mismatch.phantom + audit.reordered + audit.duplicated == 0, "wrong effects: {mismatch:?}");
 
+    // The load cycles through the aggregates, so both orders are that of writing, with the warm-up first. The audit has
+    // shown one effect per event, so the rows pair up by position.
     let written = commit_times(&world.outbox, "postbox.outbox ORDER BY aggregate_seq, aggregate_id::bigint").await?;
     let applied = commit_times(&consumer, "effect ORDER BY seq, aggregate").await?;
     let mut latency = Histogram::<u64>::new(3)?;
@@ -62,6 +66,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         ("rate", EVENTS_PER_S.into()),
         ("p50_ms", ms(&latency, 50.0).into()),
         ("p99_ms", ms(&latency, 99.0).into()),
+        // These two show a disturbed run: the CPU that other processes used, and the time that the hypervisor took.
         ("foreign_cores", cpu_monitor.foreign_cores()?.into()),
         ("stolen_percent", cpu_monitor.stolen_percent()?.into()),
     ];

@@ -31,7 +31,7 @@ struct Totals {
 }
 
 impl Meter {
-    /// PostgreSQL must have loaded `pg_stat_statements`. MySQL must be MariaDB.
+    /// PostgreSQL must have loaded `pg_stat_statements`. MySQL must be MariaDB, because only that has `userstat`.
     pub(super) async fn open(database: Database, url: &str, role: &'static str) -> Result<Meter> {
         let url = log_in_as(database, url, OWN_ROLE).await?;
         let mut session = Session::connect(database, &url).await?;
@@ -52,6 +52,7 @@ impl Meter {
         let seconds = (after.at - before.at).as_secs_f64();
         Ok(Cost {
             statements_per_s: (after.statements - before.statements) as f64 / seconds,
+            // One percent of a core is 10,000 microseconds per second.
             cpu_percent: after.cpu_us.saturating_sub(before.cpu_us) as f64 / 1e4 / seconds,
             connections: before.connections.min(after.connections),
         })
@@ -83,6 +84,7 @@ impl Meter {
         let statements = session.number(&statements).await?;
         let pids = session.numbers(&pids).await?.concat();
 
+        // The parent of any backend is the postmaster. Its `reaped` time is that of its children that have exited.
         let server = machine::times(own_pid as u32)
             .and_then(|own| machine::times(own.parent))
             .context("the server has ended")?;

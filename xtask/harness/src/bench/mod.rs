@@ -122,6 +122,7 @@ impl Scale {
 
 /// Runs each scenario once, in the enum's order. A failure does not stop later scenarios.
 pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
+    // Real measurements need an optimized harness. A debug build runs one with the same arguments, and is then done.
     if !scale.small && builds::rerun_in_release()? {
         return Ok(());
     }
@@ -134,6 +135,7 @@ pub(crate) fn run(mut scenarios: Vec<Scenario>, scale: Scale) -> Result<()> {
         // A fresh runtime ensures that no task survives into the next scenario.
         if let Err(error) = tokio::runtime::Runtime::new()?.block_on(run_one(scenario, scale)) {
             let name = scenario.to_possible_value().map(|value| value.get_name().to_owned());
+            // `Reported` marks a failure whose JSON line is already printed.
             if !error.is::<Reported>() {
                 println!("{}", json!({ "scenario": name, "error": format!("{error:#}") }));
             }

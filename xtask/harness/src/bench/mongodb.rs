@@ -64,6 +64,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
 async fn fill(database: &Database, events: u64, size: usize) -> Result<Timestamp> {
     let outbox = Outbox::new(database);
     let mut session = database.client().start_session().await?;
+    // A session has no operation time until it has run a command. The query's result does not matter.
     database.collection::<Document>("outbox").find_one(doc! {}).session(&mut session).await?;
     let start = session.operation_time().context("a replica set reports its time")?;
 
@@ -78,6 +79,7 @@ async fn fill(database: &Database, events: u64, size: usize) -> Result<Timestamp
     Ok(start)
 }
 
+/// Events per second for the driver alone. Raw documents keep the cost of decoding out of this baseline.
 async fn bare_rate(database: &Database, start: Timestamp, events: u64) -> Result<f64> {
     let begun = Instant::now();
     let outbox = database.collection::<RawDocumentBuf>("outbox");

@@ -39,12 +39,14 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     // `prepare` writes and publishes one event more than its argument.
     prepare(&world, size, written - 1).await?;
     let small = time_searches(&world).await?;
+    // A new broker spends CPU on JIT compilation, so it first gets events on another topic.
     warm(&world, events / 2)?;
 
     // Index 0 has the rounds without the indexes and the viewer, and index 1 those with them.
     let mut writes = [vec![], vec![]];
     let mut drains = [vec![], vec![]];
     let mut rss_mb = 0f64;
+    // The cores that unrelated processes have used during a drain, which distort the result.
     let mut foreign_cores = 0f64;
     for n in 0..2 * rounds {
         // In the order without, with, with, without, so that a drift favors neither.
@@ -55,6 +57,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         let started = Instant::now();
         load::fill(&world, written, written + step, size).await?;
         writes[usize::from(has_extras)].push(step as f64 / started.elapsed().as_secs_f64());
+        // No drain has the indexes, so the drains differ only in the viewer.
         set_indexes(&world, "drop")?;
 
         let drained = drain(&world, written, step, has_extras)?;
@@ -69,6 +72,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         (name, json!({ "small_ms": small.round(), "large_ms": large.round(), "ratio": round(large / small) }))
     });
 
+    // `closed` and `open` refer to the dashboard.
     let drain_rounds = json!({ "closed": drains[0], "open": drains[1] });
     let [unindexed, indexed] = writes.map(median);
     let [closed, open] = drains.map(median);
@@ -82,6 +86,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         ("relay_rss_mb", rss_mb.into()),
         ("foreign_cores", foreign_cores.into()),
     ];
+    // The report compares what the topic holds with the events that were written.
     let audit = Listener::start(&world.bootstrap(), |_| {})?.finish()?;
     report(&world, "operations", figures, &audit, (0..written).map(load::nth_event)).await
 }
@@ -116,6 +121,7 @@ async fn time_searches(world: &World) -> Result<Vec<(String, f64)>> {
     Ok(times)
 }
 
+/// Measures a relay that sends a backlog of `events` to a topic that already has `before` messages.
 fn drain(world: &World, before: u64, events: u64, has_viewer: bool) -> Result<super::drain::Drained> {
     if !has_viewer {
         return super::drain::drain(world, before, events);

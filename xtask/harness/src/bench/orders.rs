@@ -22,6 +22,7 @@ const CREATE_TABLES: &str = "CREATE TABLE orders (id bigint PRIMARY KEY, placed_
     CREATE TABLE invoices (order_id bigint)";
 /// Returns the invoices, the billed orders, the median latency and the total time, both in seconds. Orders with negative
 /// ids are the warm-up.
+/// `billed_at` is the commit time of the invoice's transaction, which the server tracks because of `commit_times`.
 const SUMMARIZE: &str = "SELECT count(*), count(DISTINCT o.id),
       percentile_cont(0.5) WITHIN GROUP (ORDER BY date_part('epoch', billed_at - o.placed_at)),
       date_part('epoch', max(billed_at) - min(o.placed_at))
@@ -52,6 +53,7 @@ pub(super) fn run(scale: Scale) -> Result<()> {
 
     for rate in RATES {
         let mut results = CONTENDERS.map(|_| Vec::new());
+        // The contenders take turns within each round, so that a slow period of the machine does not hit only one of them.
         for _ in 0..scale.rounds(3) {
             for (contender, rounds) in CONTENDERS.iter().zip(&mut results) {
                 rounds.push(bench.measure(contender, rate)?);
@@ -89,8 +91,10 @@ impl Bench {
             _ => Command::new(application),
         };
 
+        // `scale` applies the command line's options, such as `--small`, to these defaults.
         let orders = if rate == 0 { self.scale.events(10_000) } else { rate * self.scale.time(TIME).as_secs().max(1) };
         command.args([contender, &rate.to_string(), &orders.to_string(), &self.scale.size.to_string()]);
+        // The README's example also turns `commit_order` on.
         command.env("DATABASE_URL", &url).env("POSTBOX__SOURCE__COMMIT_ORDER", "true");
         let cpu_us = self.server_cpu_us(command)?;
 

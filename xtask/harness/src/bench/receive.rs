@@ -44,6 +44,7 @@ async fn receiving(binary: &Path, broker: &str, scale: Scale) -> Result<()> {
     for _ in 0..scale.rounds(3) {
         let before = world.written;
         world.write(events, AGGREGATES, scale.size).await?;
+        // The relay moves the whole backlog into the broker and stops, so that the receiver is measured alone.
         let relay = world.relay()?;
         wait_for(&world.outbox, "SELECT coalesce(max(max_id), 0) FROM postbox.cursor", world.written).await?;
         relay.stop()?;
@@ -130,6 +131,7 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
     let url = &world.consumer_url;
     let events = scale.events(100_000);
     let client = connect(url).await?;
+    // Each worker updates a row of its own, so that none waits for another's lock.
     client.batch_execute("CREATE TABLE total AS SELECT worker, 0 AS events FROM generate_series(0, 9) worker").await?;
 
     let mut rates: [Vec<f64>; 4] = Default::default();
@@ -173,6 +175,9 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
 /// Fills the queue as a receiver would. `aggregate` and `state` are expressions of the event's number `n`.
 pub(super) async fn enqueue(client: &Client, events: u64, aggregate: &str, state: &str, size: usize) -> Result<()> {
     for first in (1..=events).step_by(10_000) {
+        // The arguments are the consumer, the receiver's lease term (NULL skips that check), and the number of messages.
+        // The arrays are ids, lanes, states, errors, topics, event types, aggregate types, aggregate ids, sequence numbers,
+        // schema versions, content types, headers and payloads.
         let sql = format!(
             "SELECT postbox.queue_enqueue('billing', NULL, count(*)::int, array_agg(gen_random_uuid()), array_agg(md5(id)::uuid),
                array_agg(state), array_agg(NULL::text), array_agg(name), array_agg(name), array_agg(name), array_agg(id),

@@ -13,17 +13,21 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let events = scale.events(1_000_000);
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
 
-    // `prepare` publishes event 0, so the backlog starts at event 1.
+    // `prepare` initializes the stream by publishing event 0, with no further retained events. So the backlog starts at 1.
     drain::prepare(&world, scale.size, 0).await?;
     load::fill(&world, 1, 1 + events, scale.size).await?;
+
+    // Warming up keeps the broker's JIT compilation out of the drain time, with which the command's time is compared.
+    // The 1 tells `drain` that the topic already has event 0.
     drain::warm(&world, events)?;
     let drain_seconds = events as f64 / drain::drain(&world, 1, events)?.overall_per_s;
 
     let log = tempfile::NamedTempFile::new()?;
     let begun = Instant::now();
+    // `Relay` can supervise any `postbox` command. This one starts no relay.
     let mut command = Relay::spawn(world.postbox(&["reconcile", "--since", "1h"]), log.path().into())?;
     let mut rss_mb = 0.0;
-    // A process that has exited reports no memory.
+    // A process that has exited reports no memory. That ends the loop, and leaves the last reading of its peak.
     while let Ok(peak) = command.rss_max_mb() {
         rss_mb = peak;
         std::thread::sleep(Duration::from_millis(10));

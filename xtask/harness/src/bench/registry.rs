@@ -24,6 +24,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     let folder = tempfile::tempdir()?;
     let world = World::start(Setup { bench: true, ..Setup::default() })?;
     load::fill(&world, 0, events, scale.size).await?;
+    // A new broker spends CPU on JIT compilation, so it first gets events on another topic.
     warm(&world, events)?;
 
     // Each drain is a new stream: a named delivery with its own progress and topic, which reads the backlog again.
@@ -60,6 +61,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
         let mut rates = Vec::new();
         let mut rss_mb = 0.0_f64;
         for number in 0..scale.rounds(3) {
+            // Each round has its own baseline, so that a drift in the machine's speed does not distort the ratio.
             let plain = drain(format!("plain-{}-{number}", schema.0), None)?;
             let encoded = drain(format!("{}-{number}", schema.0), Some(schema))?;
             ratios.push(encoded.events_per_s / plain.events_per_s);

@@ -1,4 +1,4 @@
-//! Plans when the writers of `peers` and `polling` commit their events: at random times, in phases of different rates.
+//! Plans when the writers of the benchmarks `peers` and `polling` commit: at random times, in phases of different rates.
 
 use super::Scale;
 use postbox_engine::Rng;
@@ -8,11 +8,13 @@ use std::time::{Duration, Instant};
 
 /// The number of writer connections.
 pub(super) const WRITERS: u64 = 8;
+/// The measured part of each phase in a full run.
 const TIME: Duration = Duration::from_secs(10);
 /// The unmeasured time after the conditions have changed.
 const SETTLE: Duration = Duration::from_secs(1);
 
 pub(super) struct Phase {
+    /// Events per second, of all writers together.
     pub(super) rate: u64,
     pub(super) measured: Range<Instant>,
 }
@@ -24,7 +26,7 @@ pub(super) struct Schedule {
 }
 
 impl Schedule {
-    /// Begins in a second, which lets the writers connect. The first phase is longer by `warm_up`.
+    /// Begins in a second, which lets the writers connect. The first phase starts with `warm_up` instead of `SETTLE`.
     pub(super) fn new(rates: impl IntoIterator<Item = u64>, warm_up: Duration, scale: Scale) -> Schedule {
         let mut random = Rng::new(1);
         let mut phases = Vec::new();
@@ -32,6 +34,7 @@ impl Schedule {
         let mut start = Instant::now() + SETTLE;
 
         for rate in rates {
+            // `--small` shortens both periods, and `--seconds` sets only the measured one.
             let unmeasured = scale.pause(if phases.is_empty() { warm_up } else { SETTLE });
             let measured = scale.time(TIME);
 
@@ -45,7 +48,8 @@ impl Schedule {
             phases.push(Phase { rate, measured: start - measured..start });
         }
 
-        // Each writer stays connected for a last event, because the CPU time of ended sessions would be counted.
+        // A last event keeps each writer connected until the measurement is over. The meter counts the CPU time of all
+        // PostgreSQL sessions that have ended, so it would charge a writer's time to the relay.
         times.extend((0..WRITERS).map(|_| start + SETTLE / 2));
         times.sort();
         Schedule { phases, times: times.into() }

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 const AGGREGATES: u64 = 1_000;
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
+    // A run with `--small` uses a debug build, fewer events and, by default, one round.
     let binary = builds::full_relay(scale.small)?;
     for sink in SINKS {
         let events = match sink {
@@ -76,6 +77,7 @@ async fn relay_rate(binary: &Path, sink: &str, events: u64, size: usize) -> Resu
     relay.stop()?;
 
     let (audit, lost) = world.audit().await?;
+    // Reordering is a failure only if the destination promises order.
     let reordered = audit.reordered * u64::from(world.target.keeps_order());
     let duplicated = audit.duplicated;
     ensure!(lost + reordered + duplicated == 0, "{lost} lost, {reordered} reordered, {duplicated} duplicated");

@@ -13,10 +13,11 @@ const AGGREGATES: u64 = 3_000;
 /// postbox while another transaction stays open, so that the server can remove no dead row.
 const BESIDE_OPEN_TRANSACTION: &str = "postbox-beside-open-transaction";
 
-/// postbox with a handler that does what the other queues' default modes do.
+/// postbox with a handler that commits its effect separately from the completion, as the other queues do by default.
 const WITHOUT_TRANSACTION: &str = "postbox-without-transaction";
 /// 200 handlers without a transaction on two connections. Each waits for a second, so the best rate is 200.
 const SLOW_CALLS: &str = "postbox-slow-calls";
+/// Limits that contender's events to about ten seconds of work.
 const SLOW_CALLS_MAX: u64 = 2_000;
 
 /// Each library's contenders, with postbox first. The second also commits the effect together with the completion.
@@ -51,6 +52,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
                 ("contender", (*contender).into()),
                 ("events", events_of(contender).into()),
                 ("events_per_s", median(own.clone()).round().into()),
+                // Above 1, postbox is faster than this contender.
                 ("ratio_of_postbox", ratio(&rates[0], own).into()),
             ];
             println!("{}", line(&figures));
@@ -69,9 +71,11 @@ async fn measure(url: &str, tasks: &str, contender: &str, events: u64, size: usi
 
     let mode = if contender == BESIDE_OPEN_TRANSACTION { "postbox" } else { contender };
     if mode.starts_with("postbox") {
+        // The two SQL expressions give event number `n` its aggregate and its state.
         enqueue(&client, events, &format!("(n % {AGGREGATES})::text"), "'new'", size).await?;
     }
     if contender == BESIDE_OPEN_TRANSACTION {
+        // The transaction needs an id to hold back vacuum. It stays open until `client` is dropped.
         client.batch_execute("BEGIN; SELECT pg_current_xact_id()").await?;
     }
 

@@ -101,7 +101,8 @@ fn row(outcome: &Result<Outcome>) -> String {
     }
 }
 
-/// Prints the totals, and fails if any cell failed or lost or reordered an event.
+/// Prints the totals, and fails if any cell failed or lost or reordered an event. Each cell checks its own limit on
+/// duplicates.
 fn verify(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) -> Result<()> {
     let mut sum = Outcome::default();
     let mut failed = Vec::new();
@@ -122,6 +123,7 @@ fn verify(outcomes: &[(String, Result<Outcome>)], cells: usize, seconds: u64) ->
     );
 
     if !failed.is_empty() {
+        // `Reported` keeps the caller from printing a second line of JSON.
         bail!(Reported(format!("failed cells (out of {cells}): {}", failed.join(", "))));
     }
     Ok(())
@@ -133,6 +135,7 @@ mod tests {
 
     #[test]
     fn filters_select_cells() {
+        // Both counts subtract resharding on SQLite. Every name contains "/", so that filter selects all combinations.
         assert_eq!(cells("").len(), Failpoint::ALL.len() * SOURCES.len() - 1 + SENDING.len() * (SINKS.len() - 1));
         assert_eq!(cells("/").len(), Failpoint::ALL.len() * SOURCES.len() * SINKS.len() - SINKS.len());
         for point in Failpoint::ALL {

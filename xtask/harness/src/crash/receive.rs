@@ -22,8 +22,9 @@ const PAYLOAD_BYTES: usize = 200;
 /// The consumer's database is killed once in this many rounds, and in the first.
 const DATABASE_ROUNDS: u64 = 7;
 const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
-/// Short leases make takeovers quick. Each kill can cost an event an attempt.
+/// The relay's settings. Short leases make takeovers quick.
 const RELAY: &str = "lease = '1s'\nevents_max = 100";
+/// The consumer's settings. Each kill can cost an event an attempt, so the limit is high enough that none becomes dead.
 const POLICY: &str =
     "lease = '300ms'\nbatch_max = 30\nretry = { base = '10ms', pause_max = '100ms', attempts_max = 1000 }";
 
@@ -70,6 +71,7 @@ enum Role {
 }
 
 impl Role {
+    /// The harness's `Relay` is the handle of a child process, in any role.
     fn start(self, world: &ReceiveWorld) -> Result<Relay> {
         match self {
             Role::Relay => world.relay(),
@@ -117,6 +119,7 @@ async fn run_one(mut world: ReceiveWorld, broker: &str, kills: u64, seed: u64) -
             let owner = wait_for(&world, *role, before + 1, &mut pairs).await?.owner;
             tokio::time::sleep(Duration::from_micros(random.below(5_000))).await;
 
+            // Kill the lease's holder. Both workers are active, so either will do.
             let owns = |process: &Relay| super::relays::owns(&owner, process.pid());
             let victim = pairs[n].iter().position(owns).unwrap_or(random.below(2) as usize);
             pairs[n][victim].kill()?;

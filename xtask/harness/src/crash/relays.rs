@@ -17,7 +17,7 @@ use rdkafka::consumer::BaseConsumer;
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
-/// The most events that a relay may have in flight.
+/// The most events that a relay may have in flight. The relay divides this limit evenly among the stream's shards.
 const EVENTS_MAX: usize = 250;
 /// Short, because a relay that is killed during its startup or during poison isolation keeps its lease to the end.
 const LEASE: Duration = Duration::from_secs(2);
@@ -25,6 +25,7 @@ const LEASE: Duration = Duration::from_secs(2);
 const STALL_MS: u64 = 150;
 
 pub(super) async fn run(kills: u64, seed: u64, shards: u16, pooler: bool) -> Result<()> {
+    // These are lines for `[relay]` and `[stream.main]`. `Setup` takes only static strings.
     let relay = format!("lease = \"{}s\"\nevents_max = {EVENTS_MAX}", LEASE.as_secs()).leak();
     let stream = format!("shards = {shards}").leak();
     let world = World::start(Setup { relay, stream, pooler, ..Setup::default() })?;
@@ -168,6 +169,7 @@ async fn kill_often(
 struct Checkpoints {
     broker: BaseConsumer,
     events: i64,
+    /// The `seq` of the last cursor row that `events` includes.
     seq: i64,
 }
 
@@ -178,6 +180,8 @@ impl Checkpoints {
         let mut messages_before = 0;
         while killed_at.elapsed() < LEASE / 2 {
             let now = audit::messages(&self.broker, TOPIC)?;
+            // The topic has stopped growing, and the listener has read all of it. `received` includes duplicates, as the
+            // topic does, while `delivered` counts distinct events.
             if now == messages_before && listener.received() >= messages_before {
                 let sum = "SELECT coalesce(sum(events), 0)::bigint, coalesce(max(seq), $1)
                     FROM postbox.cursor
@@ -187,6 +191,7 @@ impl Checkpoints {
                 self.seq = row.get(1);
 
                 let missing = listener.delivered().saturating_sub(self.events as u64);
+                // The count is valid only if no successor has delivered or checkpointed anything meanwhile.
                 if owned_leases(client).await?.iter().any(|lease| lease.owner == victim) {
                     return Ok(missing);
                 }

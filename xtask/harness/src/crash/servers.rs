@@ -39,6 +39,8 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server, pooler: bool) -> 
     let mut random = Rng::new(seed);
     let begin = Instant::now();
     let mut stalls_ms = vec![];
+    // Each kill waits for 1,000 more deliveries, which show that the system has recovered, and then comes at a random
+    // moment.
     for kill in 1..=kills {
         let before = listener.delivered();
         if !listener.wait_for(before + 1_000, WAIT_TIMEOUT) {
@@ -57,6 +59,7 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server, pooler: bool) -> 
             Server::Primary => fail_over(&mut world)?,
         };
         stalls_ms.push(stall.longest(STALL_MS, WAIT_TIMEOUT));
+        // A relay must survive the loss of a server. `alive` fails if it has exited.
         for relay in &mut relays {
             relay.alive()?;
         }
@@ -79,6 +82,8 @@ pub(super) async fn run(kills: u64, seed: u64, server: Server, pooler: bool) -> 
         relay.stop()?;
     }
 
+    // `verify` prints percentiles of the sorted stalls, and fails if an event was lost or reordered.
+    // `repeat_stall_ms_max` is about consecutive crashes of relays, which these modes do not measure.
     stalls_ms.sort_unstable();
     verify(&world, listener, Run { kills, seed, stalls_ms, repeat_stall_ms_max: None, early_takeovers }).await.map(drop)
 }

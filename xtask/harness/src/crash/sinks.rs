@@ -17,7 +17,9 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
     // The most events in flight. The emulators of AWS, such as moto, are slow.
     let events_max: u64 = if is_emulated(sink) { 12 } else { 200 };
     let aggregates = events_max / 4;
+    // The short lease limits how long each relay waits for that of its killed predecessor.
     let settings = format!("lease = \"1s\"\nevents_max = {events_max}");
+    // `with_failpoints` is the debug build with all features, and so with every sink. This run sets no failpoint.
     let mut world = SinkWorld::start(&builds::with_failpoints()?, sink, &settings).await?;
 
     let mut random = Rng::new(seed);
@@ -26,11 +28,13 @@ pub(super) async fn run(sink: &str, kills: u64, seed: u64) -> Result<()> {
     let repeated = repeated_max(events_max as usize) as u64;
     for _ in 0..kills {
         let published = world.published().await?;
+        // The backlog is topped up to four times what the relay must publish before its kill, so that it is still busy then.
         // Each aggregate has several events among those in flight, so a sink that can reorder them will.
         world.write(published + 4 * repeated - world.written, aggregates, PAYLOAD_BYTES).await?;
 
         let mut relay = world.relay()?;
         world.wait_for_published(published + repeated + 1, &mut relay).await?;
+        // The random delay spreads the kills over the steps of a delivery.
         tokio::time::sleep(Duration::from_micros(random.below(20_000))).await;
         relay.kill()?;
 

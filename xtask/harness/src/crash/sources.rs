@@ -41,13 +41,16 @@ pub(super) fn names() -> Vec<&'static str> {
 
 /// Prints one line of JSON per source. A failure does not stop later sources.
 pub(super) async fn run(names: &[String], kills: u64, seed: u64) -> Result<()> {
+    // A short lease keeps each takeover short.
     let relay = format!("lease = \"1s\"\nevents_max = {EVENTS_MAX}").leak();
+    // `true` selects the debug build.
     let binary = builds::full_relay(true)?;
     let mut world = SourceWorld::start(&binary, Setup { relay, ..Setup::default() })?;
 
     let mut failed = Vec::new();
     let mut report = |source: &'static str, result: Result<()>| {
         if let Err(error) = result {
+            // A `Reported` error has already printed its line of JSON.
             if !error.is::<Reported>() {
                 println!("{}", json!({ "source": source, "error": format!("{error:#}") }));
             }
@@ -192,6 +195,7 @@ struct Outcome {
     committed: u64,
     kills_of_owner: u64,
     lost: u64,
+    /// Delivered, but never committed.
     phantom: u64,
     reordered: u64,
     id_changed: u64,
@@ -207,6 +211,7 @@ impl Outcome {
             kills_of_owner,
             lost: mismatch.lost,
             // These writers never reuse a sequence number, so a second id can only mean that a repeat changed its id.
+            // The audit counts that as a phantom too.
             phantom: mismatch.phantom - audit.id_conflicts,
             id_changed: audit.id_conflicts,
             id_reused: audit.ids_reused(),
@@ -263,6 +268,7 @@ mod tests {
             ..Outcome::default()
         };
         assert_eq!(Outcome::new(&written, &audit, 0, 0), expected);
+        // The five faults, too few committed events, and no kill of the lease owner.
         assert_eq!(expected.problems(true).len(), 7);
     }
 

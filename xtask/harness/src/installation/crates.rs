@@ -15,6 +15,7 @@ const READ_BY_CLIPPY: [&str; 2] = ["clippy.toml", "Cargo.toml"];
 
 pub(super) fn check() -> Result<()> {
     let mut packages = shell::packages()?;
+    // In Cargo's metadata, a local crate has no `source`, and one that may be published anywhere has no `publish`.
     packages.retain(|package| package["source"].is_null() && package["publish"].is_null());
     let names = Vec::from_iter(packages.iter().filter_map(|package| package["name"].as_str()));
     ensure!(names.contains(&"postbox-relay"), "postbox-relay is not among the publishable crates: {names:?}");
@@ -23,6 +24,7 @@ pub(super) fn check() -> Result<()> {
     cargo.args(names.iter().flat_map(|name| ["--package", name]));
     shell::run(cargo)?;
 
+    // Naming a test enables the features of the dev-dependencies, so Cargo reuses the libraries of the tests' build.
     let mut build = shell::cargo(&["build", "--workspace", "--all-features", "--lib", "--test", "embedded"]);
     build.arg("--message-format=json");
     let messages = shell::output(build)?.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
@@ -47,6 +49,7 @@ pub(super) fn check() -> Result<()> {
 fn compiled_files(messages: &[Value], id: &Value) -> Result<BTreeSet<PathBuf>> {
     let artifacts = messages.iter().filter(|message| message["package_id"] == *id);
     let mut outputs = artifacts.filter_map(|artifact| artifact["filenames"].as_array()).flatten();
+    // rustc writes the dependency file `NAME.d` beside `libNAME.rmeta`.
     let metadata = outputs.find_map(|file| file.as_str()?.strip_suffix(".rmeta")).context("no library was built")?;
     let (folder, name) = metadata.rsplit_once("/lib").context("the library has an unexpected name")?;
 

@@ -35,10 +35,12 @@ fn dockerfile(binary: &Path) -> Result<Image> {
     let text = dist::read("deploy/Dockerfile")?;
     let rust = env!("CARGO_PKG_RUST_VERSION");
     ensure!(text.contains(&format!("FROM rust:{rust}-")), "the build stage must use Rust {rust}");
+    // The shared libraries that the binary needs are listed as in Debian's `Depends` field: `libc6 (>= 2.34), libgcc-s1`.
     for package in dist::library_packages(binary)?.split(", ").filter_map(|entry| entry.split(' ').next()) {
         ensure!(text.split_whitespace().any(|word| word == package), "the image lacks the package {package}");
     }
 
+    // The last instruction of each kind is the one that applies to the final image.
     let last = |start: &str| {
         text.lines().rev().find_map(|line| line.strip_prefix(start)).with_context(|| format!("no line `{start}`"))
     };
@@ -71,6 +73,8 @@ fn compose(binary: &Path, image: &Image) -> Result<()> {
     let origin = format!("http://127.0.0.1:{}", image.http_port);
     let path = health_check.iter().find_map(|word| word.strip_prefix(&origin));
     let path = path.with_context(|| format!("the health check must call {origin}"))?;
+
+    // This starts one relay per replica. It checks that an event is delivered, and that each relay answers on the path.
     trial.relay(&image.default_args, relay["deploy"]["replicas"].as_u64().context("no replicas")?, &[path])
 }
 
@@ -78,6 +82,7 @@ fn kubernetes(binary: &Path, image: &Image) -> Result<()> {
     let validate = tools::from_pip(KUBERNETES_VALIDATE, "kubernetes-validate")?;
     shell::run(shell::command_in(&shell::root(), &validate, &[&["--strict"], &MANIFESTS[..]].concat()))?;
 
+    // The validator's Python environment already has a YAML parser.
     let mut convert = shell::command_in(&shell::root(), validate.with_file_name("python"), &["-c", YAML_TO_JSON]);
     convert.args(MANIFESTS);
     let objects: Vec<Value> = serde_json::from_value(shell::json(convert)?)?;
@@ -92,6 +97,7 @@ fn kubernetes(binary: &Path, image: &Image) -> Result<()> {
     }
 
     let pods = [&deployment["template"]["spec"], &find("Job")?["spec"]["template"]["spec"]];
+    // postbox finds `postbox.toml` in its working directory, so the ConfigMap must be mounted there.
     for pod in pods {
         let has_volume = pod["volumes"][0]["configMap"]["name"] == config["metadata"]["name"];
         let is_mounted = pod["containers"][0]["volumeMounts"][0]["mountPath"] == image.working_directory;

@@ -1,5 +1,8 @@
 //! Checks the chart in `deploy/helm`. Helm installs, upgrades and removes its examples on a real Kubernetes API server.
 //! That server has no nodes, so this check runs each pod's container as an ordinary process, against real servers.
+//!
+//! `Pod::serve` starts a container and waits for its probes, `Pod::run` runs it to completion, and `Pod::check` runs
+//! `postbox check` with its configuration. `Relay` wraps any background process, including Helm.
 
 mod cluster;
 mod pod;
@@ -21,6 +24,7 @@ use std::time::Duration;
 const CHART: &str = "deploy/helm";
 /// The oldest version that the chart supports, and the current major version.
 const HELMS: [&str; 2] = ["kubernetes-helm=3.17.1", "kubernetes-helm=4.2.0"];
+/// The kinds of objects that are searched for leftovers, after a migration and after the uninstallation.
 const KINDS: &str = "configmaps,secrets,serviceaccounts,services,deployments,jobs,cronjobs,poddisruptionbudgets";
 const TOKEN: &str = "a-token-for-this-check";
 /// Only a hung Helm takes this long.
@@ -67,6 +71,7 @@ impl Setup<'_> {
         let secret = json!({"apiVersion": "v1", "kind": "Secret", "metadata": {"name": "shop"}, "stringData": secrets});
         self.cluster.create(&secret.to_string(), &[])?;
 
+        // The steps depend on their order: `relay` installs the release `shop`, and publishes the event for `receiver`.
         self.relay().context("relay-values.yaml")?;
         self.dashboard().context("the dashboard")?;
         self.monitoring().context("monitoring")?;
@@ -86,6 +91,7 @@ impl Setup<'_> {
     /// Installs with existing Secrets and two database roles, and delivers an event.
     fn relay(&self) -> Result<()> {
         let migration = self.release("shop", "relay", &[])?;
+        // This prints the grants for the application's role and for the relay's role.
         let grants = shell::output(migration.postbox(&["migrate", "--print", "--roles", "shop,shop_relay"]))?;
         self.postgres.execute("postgres", &grants)?;
 
@@ -107,6 +113,7 @@ impl Setup<'_> {
     fn dashboard(&self) -> Result<()> {
         let dashboard = self.pod("deployment/shop-postbox-dashboard")?.serve()?;
         let authorization = format!("Authorization: Bearer {TOKEN}");
+        // The dashboard needs the token, and answers 421 (Misdirected Request) to a host that the chart has not allowed.
         for (headers, expected) in [
             (&["Host: postbox.example.com"][..], "401"),
             (&["Host: postbox.example.com", &authorization], "200"),
@@ -120,6 +127,7 @@ impl Setup<'_> {
     }
 
     fn monitoring(&self) -> Result<()> {
+        // The API server parses the alerts file as a second object, so that both sets of rules can be compared as JSON.
         let header =
             "apiVersion: monitoring.coreos.com/v1\nkind: PrometheusRule\nmetadata: { name: source }\nspec:\n  ";
         let source = header.to_owned() + &dist::read("deploy/alerts/postbox.yml")?.replace('\n', "\n  ");
@@ -167,6 +175,7 @@ impl Setup<'_> {
         for object in self.cluster.list("services,poddisruptionbudgets")? {
             let name = &object["metadata"]["name"];
             let selector = &object["spec"]["selector"];
+            // A disruption budget nests its labels under `matchLabels`, and a Service does not.
             let selector = selector.get("matchLabels").unwrap_or(selector);
             let selected = deployments.iter().filter(|deployment| selects(selector, &deployment["spec"]["template"]));
             let selected = Vec::from_iter(selected.map(|deployment| &deployment["metadata"]["name"]));
@@ -190,7 +199,8 @@ impl Setup<'_> {
         self.pod("deployment/shop-postbox-relay")?.check()
     }
 
-    /// The migration also runs without the relay's password file, which does not exist.
+    /// The chart accepts `enabled`, which only a parent chart's `condition` uses, and applies `commonLabels`. The migration
+    /// also runs without the relay's password file, which does not exist.
     fn subchart(&self) -> Result<()> {
         let config = json!("source.password_file = '/missing'\nstream.main.sink = 'redis'");
         let values = "--set=enabled=true,commonLabels.team=shop";
@@ -218,6 +228,7 @@ impl Setup<'_> {
         let job = format!("job/{name}-postbox-migrate");
         let pod = self.pod(&job)?;
         pod.run()?;
+        // No controller runs here to report the Job's success to Helm.
         self.cluster.complete(&job)?;
         finish_helm(helm)?;
 

@@ -105,6 +105,7 @@ fn from_git() -> Result<()> {
     let url = format!("file://{}", shell::root().display());
     let mut install = shell::cargo(&["install", "--locked", "--git", &url, "postbox-relay", "--features", "full"]);
     install.arg("--root").arg(folder.path()).arg("--target-dir").arg(shell::target());
+    // CI sets this wrapper to clippy, which a user's installation does not run.
     install.current_dir(folder.path()).env_remove("RUSTC_WORKSPACE_WRAPPER");
 
     // Cargo gives the same file names to every clone's crates, and never checks a clone for changes. Without cleaning,

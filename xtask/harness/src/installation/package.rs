@@ -80,6 +80,7 @@ fn service(installed: &Installed) -> Result<()> {
     ensure!(mode == 0o600, "postbox.env holds secrets, but its mode is {mode:o}");
 
     let trial = Trial::new(&installed.binary(), root)?;
+    // The packaged file leaves Kafka's `brokers` unset on purpose. Exit code 2 means an invalid configuration.
     let unconfigured = trial.postbox(&["check", "--config", "etc/postbox/postbox.toml"]).output()?;
     ensure!(unconfigured.status.code() == Some(2), "the unedited configuration must be rejected: {unconfigured:?}");
 
@@ -92,6 +93,7 @@ fn service(installed: &Installed) -> Result<()> {
 
 /// Has systemd verify a unit that is installed under `root`, and returns the words of its command line.
 fn unit(file: &Path, root: &Path) -> Result<Vec<String>> {
+    // systemd checks that the unit's program exists, so a copy of the unit gets paths that point into `root`.
     let moved = |text: String, path: &str| text.replace(path, &format!("{}{path}", root.display()));
     let text = ["/usr/", "/etc/"].into_iter().fold(fs::read_to_string(file)?, moved);
     let folder = tempfile::tempdir()?;
@@ -109,6 +111,7 @@ fn unit(file: &Path, root: &Path) -> Result<Vec<String>> {
 }
 
 /// Each shell loads its completions, and `man` finds the pages under `prefix`.
+/// zsh's folder is `vendor-completions` for a Debian package, and `site-functions` under `/usr/local`.
 fn shell_integration(prefix: &Path, zsh_folder: &str) -> Result<()> {
     let bash = ". bash-completion/completions/postbox; COMP_WORDS=(postbox mig); COMP_CWORD=1; \
                 _postbox postbox mig postbox; echo \"${COMPREPLY[@]}\"";

@@ -87,6 +87,7 @@ impl Source {
             Shape::Wal => wal("table = 'app.outbox_events'\nslot = 'outbox'\npublication = 'outbox'"),
             Shape::WalMessages => wal("message_prefix = 'outbox'\nslot = 'outbox'\npublication = 'outbox'"),
             // The low limit lets the backlog of a takeover go through the spool, where the relay copies unsent events.
+            // Here postbox creates the slot, which needs `allow_unbounded_wal` on a server without `max_slot_wal_keep_size`.
             Shape::WalRetained => wal("table = 'app.outbox_events'\nallow_unbounded_wal = true\nwal_bytes_max = '1MB'"),
             Shape::Outbox => String::new(),
             Shape::EventStore => section("event_store"),

@@ -60,6 +60,7 @@ impl Session {
 }
 
 /// Creates a role with all privileges unless it exists, and returns its URL.
+/// Benchmarks measure the database's load per role, so each measured process logs in with its own.
 pub(crate) async fn log_in_as(database: Database, url: &str, role: &str) -> Result<String> {
     let sql = match database {
         Database::Postgres => {

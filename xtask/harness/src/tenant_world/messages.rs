@@ -42,7 +42,8 @@ pub(crate) fn name_in_payload(payload: &str, tenant: &str) -> String {
     payload.replacen(',', &format!(",\"tenant\":\"{tenant}\","), 1)
 }
 
-/// The tenants that the parts of a message name.
+/// The tenants that the parts of a message name. The relay sets the header and the key's prefix, as in `t7/42`. If either
+/// differs from the payload, the relay has labelled the event wrongly.
 #[derive(Debug)]
 pub(super) struct Marks {
     header: Option<Tenant>,

@@ -30,12 +30,14 @@ pub(super) async fn round(
 
     if !sharing.is_empty() {
         let mut deployment = publishers.deploy(Peer::Debezium, PARTITIONS).await?;
+        // Each reader has its own slot, which must exist before the writes. This one is for `pg_recvlogical`.
         create_slot(&mut deployment, "baseline").await?;
         let per_transaction = 1;
         fill(Peer::Debezium, &mut deployment, events, per_transaction, size).await?;
         baseline = Some(receive_only(&mut deployment, events).await?);
 
         for peer in sharing {
+            // The relay is configured for the deployment's topic. Debezium needs another, because each drain counts from 0.
             let topic = match peer {
                 Peer::Wal => deployment.topic.clone(),
                 _ => publishers.world.create_topic("debezium", PARTITIONS)?,
@@ -72,6 +74,7 @@ pub(super) async fn alone(
 /// Writes the events `0..events` as [`crate::load::nth_event`] numbers them.
 async fn fill(peer: Peer, deployment: &mut Deployment, events: u64, per_transaction: u64, size: usize) -> Result<()> {
     let insert = peer.write_sql(&format!("n % {KEYS}"), &format!("n / {KEYS} + 1"), size);
+    // Some peers write through a function call. PL/pgSQL needs `PERFORM` to discard its result.
     let insert = insert.strip_prefix("SELECT").map_or(insert.clone(), |call| format!("PERFORM{call}"));
 
     deployment.session.execute("SET synchronous_commit = off").await?;

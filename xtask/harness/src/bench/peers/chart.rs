@@ -3,6 +3,7 @@
 const COLUMNS: usize = 2;
 const MARGIN: usize = 16;
 const PANEL_WIDTH: usize = 430;
+/// Leaves room for a title and four bars. All sizes are in pixels.
 const PANEL_HEIGHT: usize = 136;
 const ROW_HEIGHT: usize = 24;
 const NAME_WIDTH: usize = 142;
@@ -37,6 +38,7 @@ pub(super) fn svg(panels: &[Panel]) -> String {
         lines.push(format!(r#"<g transform="translate({x} {y})">"#));
         lines.push(format!(r#"<text y="12" font-weight="bold">{}</text>"#, panel.title));
 
+        // The positive start value prevents a division by zero if all values are 0.
         let largest = panel.bars.iter().map(|bar| bar.value).fold(f64::MIN_POSITIVE, f64::max);
         lines.extend((1..).zip(&panel.bars).map(|(row, bar)| draw(bar, row * ROW_HEIGHT, largest)));
         lines.push("</g>".into());

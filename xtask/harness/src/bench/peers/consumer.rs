@@ -41,6 +41,7 @@ const COUNT_STATEMENTS: &str = "SELECT sum(calls)::bigint FROM pg_stat_statement
 
 /// Fails unless each event has exactly one effect, in the order of its aggregate.
 pub(super) async fn measure(world: &mut SourceWorld) -> Result<ResultFields> {
+    // `Source::LOG` is postbox's own outbox on PostgreSQL.
     let mut deployment = world.deploy(Source::LOG, PARTITIONS).await?;
     shell::output(postbox(&world.binary, deployment.folder.path(), &["migrate", "inbox", "requests"]))?;
     deployment.session.execute(CREATE_TABLES).await?;
@@ -70,6 +71,7 @@ async fn statements_per_request(pool: &PgPool, has_receipt: bool) -> Result<f64>
     for _ in 0..REQUESTS {
         let mut tx = pool.begin().await?;
         if has_receipt {
+            // The event only supplies a new UUID. No key is reused, so the request's hash can be empty.
             let unique_key = Event::new("order", "42", "order.paid").id();
             let receipt = || Receipt::new("bench", unique_key.to_string(), "");
             ensure!(receipt().begin(&mut tx).await?.is_none(), "unexpected duplicate");
@@ -89,6 +91,7 @@ fn fill_topic(binary: &Path, deployment: &Deployment) -> Result<()> {
     std::fs::write(folder.join("memory.toml"), config.replace(&deployment.url, &format!("memory:{EVENTS}")))?;
 
     let relay = deployment.spawn(binary, &["relay", "--config", "memory.toml"], "memory")?;
+    // The relay is stopped once the topic has all events.
     wait_on(&deployment.bootstrap, &deployment.topic, EVENTS, relay)?.stop()
 }
 

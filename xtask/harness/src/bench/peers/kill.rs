@@ -52,7 +52,7 @@ pub(super) async fn measure(
         Ok(())
     };
 
-    // The first process must be publishing before a standby starts.
+    // The victim must deliver a few events before a standby starts. Otherwise the standby could become the active process.
     load::all(write(0..WRITERS)).await?;
     wait_for(WRITERS, &victim)?;
     let standby = (successor == Successor::Standby).then(start).transpose()?;

@@ -74,6 +74,7 @@ pub(super) async fn measure(
         let broker_before = broker_ticks()?;
         let cost = meter.measure(phase).await?;
 
+        // The result is in percent of one core: 10,000 microseconds of CPU time per second are 1%.
         let percent =
             |ticks: u64| (ticks * machine::TICK_US) as f64 / 1e4 / phase.measured.start.elapsed().as_secs_f64();
         add(condition, "machine_percent", percent(machine::busy()? - machine_before));

@@ -64,7 +64,7 @@ struct Comparison {
     events: u64,
     random: Rng,
     results: BTreeMap<Peer, Samples>,
-    /// The rates of `pg_recvlogical`.
+    /// The rates at which `pg_recvlogical` receives and discards the backlog. No reader of the WAL can be faster.
     decoded_per_s: Vec<f64>,
 }
 
@@ -117,6 +117,7 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     if includes(Part::Consumer) {
         figures.extend(Box::pin(consumer::measure(&mut comparison.publishers.world)).await?);
     }
+    // These reveal a disturbed run: CPU time that went to unrelated processes, or to the hypervisor's other machines.
     figures.extend([
         ("foreign_cores", cpu_monitor.foreign_cores()?.into()),
         ("stolen_percent", cpu_monitor.stolen_percent()?.into()),
@@ -169,7 +170,8 @@ impl Comparison {
         Ok(())
     }
 
-    /// Logical messages take the path of the WAL source, and partitions make no difference to a loop that sleeps.
+    /// Skips the redundant cases. `Messages` takes the same path as `Wal`, and the number of partitions makes no difference
+    /// to a peer that sleeps between polls.
     async fn latency(&mut self, peer: Peer, part: Part) -> Result<()> {
         let (partitions, conditions) = match (part, peer) {
             (_, Peer::Messages) | (Part::Partitions, Peer::Table | Peer::Textbook) => return Ok(()),
@@ -189,7 +191,8 @@ impl Comparison {
         Ok(())
     }
 
-    /// Two textbook loops would break the order, and this Debezium is a standalone worker.
+    /// Only postbox is measured with a standby. Two textbook loops would break the order, and this Debezium is a standalone
+    /// worker.
     async fn kill(&mut self, peer: Peer) -> Result<()> {
         let successors: &[Successor] = match peer {
             Peer::Log | Peer::Wal => &[Successor::Restart, Successor::Standby],

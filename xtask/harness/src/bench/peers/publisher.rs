@@ -99,7 +99,8 @@ impl Peer {
 
     /// Takes the same parameters as [`crate::load::INSERT`].
     pub(super) fn insert(self) -> String {
-        // The parameters are the key, the sequence number and the payload. No column takes the second, so the CASE uses it.
+        // The parameters are the key, the sequence number and the payload. No column takes the second, but PostgreSQL
+        // cannot infer the type of an unused parameter, so the CASE mentions it.
         self.statement("CASE WHEN $2::bigint > 0 THEN $1::text END", "$3::text")
     }
 
@@ -125,6 +126,7 @@ impl Publishers {
     pub(super) async fn deploy(&mut self, peer: Peer, partitions: i32) -> Result<Deployment> {
         let mut deployment = self.world.deploy(peer.source(), partitions).await?;
         if peer == Peer::Debezium {
+            // A slot sees only later writes, so it must exist now for events that are written before Debezium starts.
             create_slot(&mut deployment, "debezium").await?;
         }
         Ok(deployment)

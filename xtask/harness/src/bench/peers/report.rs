@@ -72,6 +72,7 @@ const LIMITS: &[Measurement] = &[
 
 /// In the order of the page.
 const TABLES: [&[Measurement]; 3] = [COST, LATENCY, LIMITS];
+/// postbox on its own outbox, postbox reading Debezium's table from the WAL, Debezium, and a plain polling loop.
 const IN_CHART: [Peer; 4] = [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textbook];
 
 /// Writes the results, the page and the chart. Parts that have not run keep their stored results.
@@ -116,7 +117,7 @@ fn render(results: &Value) -> Result<[(&'static str, String); 2]> {
     Ok([(PAGE, rendered + rest), (CHART, chart::svg(&panels(results)))])
 }
 
-/// Omits the peers that lack the first measurement.
+/// Omits the peers that lack the first measurement, because not every peer has results for every table.
 fn table(results: &Value, measurements: &[Measurement]) -> String {
     let peers =
         Vec::from_iter(Peer::ALL.into_iter().filter(|peer| results[peer.key()][measurements[0].field].is_number()));
@@ -182,6 +183,7 @@ mod tests {
         for measurement in TABLES.into_iter().flatten() {
             samples.0.insert(measurement.field.into(), vec![30.0, 10.0, 14.0]);
         }
+        // The new rounds must replace this stored result, or its sample would widen the range to 75.
         let mut results = json!({ "log": { "rss_mb": 75.0, "samples": { "rss_mb": [75.0] } } });
 
         merge(&mut results, &json!({ "log": samples.json() }));

@@ -29,12 +29,16 @@ const EFFECTS: &str = "CREATE TABLE effect (id bigserial, aggregate bigint, seq 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
 pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
+    // The meters read `pg_stat_statements`, which `statements` loads. They measure one role each, so the workers get a role
+    // of their own, while the receiver connects as `postgres`.
     let setup = Setup { bench: true, statements: true, ..Setup::default() };
     let receive_settings = "";
     let world = ReceiveWorld::start(binary, "kafka", setup, receive_settings).await?;
     let worker_url = log_in_as(Postgres, &world.consumer_url, "worker").await?;
     let mut worker_meter = Meter::open(Postgres, &world.consumer_url, "worker").await?;
     let mut receiver_meter = Meter::open(Postgres, &world.consumer_url, "postgres").await?;
+
+    // The meter's URL has a third role, so that this session's polling counts for neither of the two.
     let mut session = Session::connect(Postgres, &worker_meter.url).await?;
     session.execute(EFFECTS).await?;
 
@@ -56,6 +60,7 @@ pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
         let schedule = Schedule::new(RATES, WARM_UP, scale);
         let due = schedule.due();
         let events = written..written + schedule.events();
+        // Event numbers continue from one library to the next, but each schedule counts from zero.
         let writers = load::write_when_due(target, WRITERS, events, scale.size, move |n| due(n - written), |_| {});
         tokio::try_join!(
             load::all(writers),
@@ -69,6 +74,7 @@ pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
     Ok(())
 }
 
+/// Despite their names, `postbox` builds a command for any program, and `Relay` is the handle of any child process.
 fn start_worker(library: &str, adapter: Option<&str>, url: &str, folder: &Path) -> Result<Relay> {
     let log = folder.join(library);
     let Some(adapter) = adapter else {
@@ -78,7 +84,8 @@ fn start_worker(library: &str, adapter: Option<&str>, url: &str, folder: &Path) 
     let tasks = format!("clients/{library}/tasks");
     shell::output(shell::command("bash", &[&tasks, "prepare"]))?;
 
-    // A driver stops at the end of its input.
+    // A driver stops at the end of its input. So after `WORK`, which is `$0`, `tail` keeps stdin open until the
+    // driver exits.
     let script = r#"exec bash "$@" < <(echo "$0"; exec tail --follow --pid=$$ /dev/null)"#;
     Relay::spawn(postbox("bash".as_ref(), &shell::root(), &["-c", script, WORK, &tasks, "driver", adapter, url]), log)
 }

@@ -20,7 +20,8 @@ pub(super) async fn run(scale: Scale) -> Result<()> {
     consumers::run(&binary, scale).await
 }
 
-/// Prints a line at the end of each phase.
+/// Prints a line at the end of each phase, with the load that `meter` has measured on the database server. `subject` labels
+/// the setup under test.
 async fn report(subject: &str, meter: &mut Meter, schedule: &Schedule) -> Result<()> {
     for phase in &schedule.phases {
         let cost = meter.measure(phase).await?;

@@ -18,6 +18,7 @@ use std::path::Path;
 use tokio::time::sleep_until;
 
 pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
+    // `bench` tunes the servers for measuring, and `statements` loads `pg_stat_statements`.
     let mut world = SourceWorld::start(binary, Setup { bench: true, statements: true, ..Setup::default() })?;
     let others = SOURCES.into_iter().filter(|source| ["event-store", "mysql-table", "mysql"].contains(&source.name));
 
@@ -27,6 +28,7 @@ pub(super) async fn run(binary: &Path, scale: Scale) -> Result<()> {
     on_sqlite(&mut world, binary, scale).await
 }
 
+/// Each event is the first of its own aggregate `n`, so its sequence number is always 1.
 fn insert(shape: Shape, table: &str, n: u64, size: usize) -> String {
     let payload = load::payload(1, size);
     match shape {
@@ -55,6 +57,7 @@ async fn on_server(world: &mut SourceWorld, binary: &Path, source: Source, scale
 
     // The first relay must be publishing before the standby starts.
     let (relay, mut relay_meter) = start_as("relay").await?;
+    // The meter's `url` is for sessions that it does not measure, so the inserts do not count as the relay's load.
     let mut writer = Session::connect(source.database, &relay_meter.url).await?;
     writer.execute(&insert(source.shape, source.table(), 0, scale.size)).await?;
     let relay = wait_on(&deployment.bootstrap, &deployment.topic, 1, relay)?;
@@ -113,6 +116,7 @@ async fn on_sqlite(world: &mut SourceWorld, binary: &Path, scale: Scale) -> Resu
             let before = relay.cpu_us()?;
             sleep_until(phase.measured.end.into()).await;
 
+            // One percent of a core is 10,000 µs per second.
             let percent = (relay.cpu_us()? - before) as f64 / 1e4 / phase.measured.start.elapsed().as_secs_f64();
             let figures = vec![
                 ("scenario", "polling".into()),

@@ -39,6 +39,7 @@ const FIRST_EVENT_TARGET_MS: u64 = 5_000;
 /// Numbers the events of all tenants for [`Latencies`]: those of the busy tenants by time, then one per woken tenant.
 #[derive(Clone, Copy)]
 struct Plan {
+    /// Of `many` tenants in all, the first `busy` write steadily, and the next `woken` write one event each.
     counts: Counts,
     /// The events of each busy tenant, and how many of them belong to the warm-up.
     events: u64,
@@ -50,7 +51,7 @@ impl Plan {
         tenant.0 < self.counts.busy
     }
 
-    /// The number of a tenant's event `n`.
+    /// The number of a tenant's event `n`. The busy tenants' numbers are interleaved, so all warm-up events come first.
     fn number(self, tenant: Tenant, n: u64) -> u64 {
         let busy = self.counts.busy;
         if self.is_busy(tenant) { n * busy + tenant.0 } else { self.first_events().start + tenant.0 - busy }
@@ -60,6 +61,7 @@ impl Plan {
         self.events_unmeasured * self.counts.busy..self.events * self.counts.busy
     }
 
+    /// The numbers of the woken tenants' events. They come last, so the range ends at the total number of events.
     fn first_events(self) -> Range<u64> {
         let start = self.measured_events().end;
         start..start + self.counts.woken
@@ -71,6 +73,8 @@ impl Plan {
         tenants.map(move |tenant| (tenant, if self.is_busy(tenant) { self.events } else { 1 }))
     }
 
+    /// The events that must arrive. Tenants use the same aggregate ids, so `qualify` adds the tenant to each event's key.
+    /// `Tenant::split` reverses that.
     fn expected(self) -> impl Iterator<Item = Seen> {
         self.tenants().flat_map(|(tenant, events)| (0..events).map(move |n| tenant.qualify(load::nth_event(n))))
     }
@@ -128,8 +132,11 @@ pub(super) async fn run(world: &TenantWorld, relay: &Relay, counts: Counts, scal
         ("first_event_p50_ms", ms(&first, 50.0).into()),
         ("first_event_max_ms", ms(&first, 100.0).into()),
         ("first_event_target_ms", FIRST_EVENT_TARGET_MS.into()),
+        // CPU use by processes outside the benchmark shows whether the run was disturbed.
         ("foreign_cores", cpu.foreign_cores()?.into()),
     ];
+
+    // This audits the deliveries and reports the figures, for the server that has the listing.
     report_on(&connect(&world.listing_url()).await?, "tenants", figures, &listener.finish()?, plan.expected()).await
 }
 

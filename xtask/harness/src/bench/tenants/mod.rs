@@ -15,7 +15,8 @@ use crate::world::Setup;
 use anyhow::Result;
 use std::time::{Duration, Instant};
 
-/// Whole numbers of the default intervals at which the relay checks idle tenants for events, and rereads their list.
+/// A multiple of the default intervals at which the relay probes idle tenants and rereads their list, so that the
+/// measurement covers whole cycles.
 const IDLE_TIME: Duration = Duration::from_secs(20);
 const BASELINE_TIME: Duration = Duration::from_secs(5);
 /// The last of the first turns ends within this time.
@@ -36,6 +37,7 @@ const SMALL: Counts = Counts { few: 2, many: 10, busy: 5, woken: 4 };
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
     let counts = if scale.small { SMALL } else { FULL };
+    // A small run uses a debug build of the relay.
     let mut shared = SourceWorld::start(&builds::full_relay(scale.small)?, Setup { bench: true, ..Setup::default() })?;
 
     for layout in [Layout::PostgresSchemas, Layout::PostgresDatabases] {
@@ -73,7 +75,8 @@ async fn measure(
     };
     relay.stop()?;
 
-    // Autovacuum visits every database, with or without postbox.
+    // Autovacuum visits every database, with or without postbox, so the server's CPU is also measured without a relay.
+    // `scale.pause` and `scale.time` both shorten a period in a small run, but only `time` follows `--seconds`.
     let baseline = idle::database_percent(&world, scale.pause(BASELINE_TIME)).await?;
 
     let mut figures: ResultFields = vec![

@@ -103,16 +103,19 @@ impl Cell {
                 "no relay reached the failpoint with {action}"
             );
         }
+        // `standstill` is the reason that a relay logs if events are pending but it does not claim them.
         ensure!(!log.contains("standstill"), "a working relay reported a stall:\n{log}");
 
         let written = expected.len() as u64;
         let audit = run.destination.audit()?;
+        // `Archiving` lies between writing old events to the archive and removing them from the outbox.
         if self.point == Failpoint::Archiving {
             let kept = run.kept()?;
             let gone = expected.iter().filter(|event| !kept.contains(&(event.key, event.seq))).count();
             ensure!(gone == 0, "{gone} events are neither in the outbox nor in the archive");
         }
 
+        // Lost and reordered events are returned as counts, for the caller to judge.
         let Mismatch { lost, phantom } = audit.against(expected.into_iter());
         ensure!(phantom == 0, "{phantom} events were delivered but never committed");
         let allowed = run.duplicates_max(crashes, written);
@@ -237,6 +240,7 @@ impl CellRun<'_> {
     /// Crashes two relays in turn, so that the second starts from the state that a crash leaves.
     fn crash_relays(&self, stop_writer: &AtomicBool) -> Result<u64> {
         let point = self.cell.point;
+        // Retention needs events that are published and expired, so a relay without a failpoint runs first.
         if self.is_in_retention() {
             let mut before = self.relay(None)?;
             self.wait_until(Some(&mut before), "something is published", || self.status(has_settled))?;
@@ -328,6 +332,7 @@ impl CellRun<'_> {
     /// A relay hangs at the failpoint for longer than its lease, and then continues.
     fn hang(&self) -> Result<()> {
         let mut relay = self.relay(Some(&format!("1=hang {}", HANG.as_millis())))?;
+        // A relay reaches `Leaving` only when it is stopped, so that hang happens during `stop` below.
         if self.cell.point != Failpoint::Leaving {
             self.wait_until(Some(&mut relay), "the relay hangs", || self.has_hit_failpoint("hang"))?;
             std::thread::sleep(HANG);
@@ -347,6 +352,7 @@ impl CellRun<'_> {
         let is_ok = retried.status.success() || retried.status.code() == Some(EXIT_NO_MATCH);
         ensure!(is_ok, "postbox events retry: {}", String::from_utf8_lossy(&retried.stderr).trim());
 
+        // The final relay gets one error at the failpoint, and must still deliver everything.
         self.relay(self.is_survivable().then_some("1=error"))
     }
 }

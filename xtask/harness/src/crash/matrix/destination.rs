@@ -96,6 +96,7 @@ impl Destination<'_> {
         let late =
             late.map(|topic| format!(", {{ aggregate_type = \"late\", topic = \"{topic}\" }}")).unwrap_or_default();
 
+        // `block` keeps an aggregate's later events behind a dead one, so the order still holds once the route is fixed.
         format!(
             "[stream.main]\nsink = \"{sink}\"\ndead = \"block\"\n\
              routes = [{{ aggregate_type = \"order\", topic = \"{working}\" }}{late}]\n\
@@ -127,6 +128,7 @@ impl Destination<'_> {
 /// The webhook handler. Rejects requests to `/refused` and records all others.
 async fn take(State(received): State<Received>, request: Request) -> StatusCode {
     if request.uri().path() == "/refused" {
+        // The sink retries after a 409. Unlike a 404 or a 5xx, it never takes that status for an outage.
         return StatusCode::CONFLICT;
     }
 
@@ -140,6 +142,7 @@ async fn take(State(received): State<Received>, request: Request) -> StatusCode 
     StatusCode::OK
 }
 
+/// Identifies an event for the audit. The writer puts the aggregate's id in `key`, and counts its events in `seq`.
 fn seen(payload: &Value, event_id: Option<&str>) -> Option<Seen> {
     let event_id = u128::from_str_radix(&event_id?.replace('-', ""), 16).ok()?;
     Some(Seen { key: payload["key"].as_u64()?, seq: payload["seq"].as_u64()?, event_id })

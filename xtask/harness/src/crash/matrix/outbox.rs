@@ -156,6 +156,7 @@ impl Written {
         format!("('{kind}', '{key}', {seq}, '{kind}.changed', '{{\"seq\":{seq},\"key\":{key}}}', {available_at})")
     }
 
+    /// The database generates the event ids, so the audit can match these events only by key and sequence number.
     fn expected(&self) -> Vec<Seen> {
         let events_of = |(key, events): (usize, &u64)| {
             (1..=*events).map(move |seq| Seen { key: key as u64, seq, event_id: Seen::ANY_ID })
@@ -172,6 +173,7 @@ mod tests {
     fn every_written_event_is_expected() {
         let mut written = Written::default();
         let rows: usize = (0..50).map(|n| written.add_transaction(n, n % 2 == 0).matches("\"seq\"").count()).sum();
+        // Each of the 50 transactions has 8 ordinary events, a failing one and a delayed one.
         assert_eq!(rows, 500);
 
         let expected = written.expected();

@@ -42,6 +42,7 @@ async fn write(client: Client, seed: u64, stop: Arc<AtomicBool>) -> Result<Writt
 
     while !stop.load(Relaxed) {
         let count = 1 + random.below(EVENTS_PER_TRANSACTION_MAX);
+        // The keys form a set, because a DynamoDB transaction may write each item only once.
         let mut keys = BTreeSet::from_iter((0..count).map(|_| random.below(AGGREGATES)));
         if random.below(4) == 0 {
             keys.insert(sequences.len() as u64);
@@ -49,12 +50,14 @@ async fn write(client: Client, seed: u64, stop: Arc<AtomicBool>) -> Result<Writt
         }
 
         // A sequence number below that of an existing item cancels the transaction.
+        // One transaction in ten provokes that with the number 0, for an aggregate that is known to have an item.
         let stale = written.committed.first().map(|seen| seen.key).filter(|_| random.below(10) == 0);
         keys.extend(stale);
 
         let mut puts = Vec::new();
         let mut events = Vec::new();
         for key in keys {
+            // A cancelled transaction's numbers are not reused, so its events cannot be mistaken for committed ones.
             sequences[key as usize] += 1;
             let seq = sequences[key as usize];
             let mut event = Event::new("order", key.to_string(), "order.changed").json(&json!({ "seq": seq }))?;

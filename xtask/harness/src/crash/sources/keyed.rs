@@ -69,6 +69,7 @@ pub(super) async fn run<F: Future<Output = Result<Written>> + Send + 'static>(
     let mut relays = [start("first")?, start("second")?];
     let writer = tokio::spawn(write(stop.clone()));
 
+    // An error is returned only after the writer has stopped.
     let killed = kill_often(name, &start, &mut relays, &listener, kills, seed);
     stop.store(true, Relaxed);
     let written = writer.await??;

@@ -24,6 +24,7 @@ const WRITERS: u64 = 3;
 /// Per writer. Higher numbers are used once, for a delayed event, which later events would overtake.
 const AGGREGATES: u64 = 20;
 const EVENTS_PER_TRANSACTION_MAX: u64 = 30;
+/// How long a transaction stays open after its insert. A late commit waits 20 times as long.
 const PACE: Duration = Duration::from_millis(25);
 
 pub(super) async fn run(kafka: &Kafka, binary: &Path, kills: u64, seed: u64) -> Result<()> {
@@ -33,6 +34,7 @@ pub(super) async fn run(kafka: &Kafka, binary: &Path, kills: u64, seed: u64) -> 
     let write_all = move |stop: Arc<AtomicBool>| async move {
         let writers =
             Vec::from_iter((0..WRITERS).map(|n| tokio::spawn(write(database.clone(), n, seed, stop.clone()))));
+        // `keyed::run`, which kills the relays and audits the deliveries, does not report `slow_commits` or `errors`.
         let mut all = Written { committed: Vec::new(), rolled_back: 0, slow_commits: 0, errors: 0 };
         for writer in writers {
             let written = writer.await??;
@@ -58,6 +60,7 @@ async fn write(database: mongodb::Database, writer: u64, seed: u64, stop: Arc<At
         let count = 1 + random.below(EVENTS_PER_TRANSACTION_MAX);
         let mut numbers = Vec::from_iter((0..count).map(|_| random.below(AGGREGATES)));
         if random.below(4) == 0 {
+            // This number is unused, because `sequences` grows with each new aggregate.
             numbers.push(AGGREGATES + sequences.len() as u64);
         }
 
@@ -65,6 +68,7 @@ async fn write(database: mongodb::Database, writer: u64, seed: u64, stop: Arc<At
         let mut seen = Vec::new();
         for number in numbers {
             let key = number * WRITERS + writer;
+            // An aborted transaction leaves a gap in the sequence. The audit's order check only needs rising numbers.
             let seq = *sequences.entry(key).and_modify(|seq| *seq += 1).or_insert(1);
             let mut event = Event::new("order", key.to_string(), "order.changed").json(&json!({ "seq": seq }))?;
             if number >= AGGREGATES {

@@ -39,19 +39,23 @@ pub(in crate::crash) async fn run(sources: &[String], tenants: u64, kills: u64, 
     };
 
     let relay = format!("lease = '2s'\nevents_max = {EVENTS_MAX}").leak();
+    // `true` selects a debug build.
     let mut shared = SourceWorld::start(&builds::full_relay(true)?, Setup { relay, ..Setup::default() })?;
     let world = Arc::new(TenantWorld::start(&mut shared, layout, TENANT_SETTINGS).await?);
+    // The listener audits the Kafka topic. This run needs no callback for each delivery.
     let listener = world.listen(|_| {})?;
     let population = Population::start(world.clone(), tenants, seed).await?;
 
     let monitor = ConnectionMonitor::start(&world).await?;
     let mut relays = Relays::start(&world, population.busy()).await?;
+    // `Churn` adds and relists tenants, and breaks the listing, while the kills go on.
     let churn = Churn::start(population, seed);
     let killed = relays.kill_often(&listener, kills, seed).await;
 
     // A failed change comes first, because it can be why deliveries have stalled.
     let (population, changes) = churn.finish().await?;
     let written = population.stop().await?;
+    // These kills hit a relay that held a busy tenant's lease.
     let kills_of_owner = killed?;
 
     listener.wait_for(written.committed.len() as u64, STALL_TIMEOUT); // the audit counts missing events
@@ -61,6 +65,7 @@ pub(in crate::crash) async fn run(sources: &[String], tenants: u64, kills: u64, 
 
     let left_pending = 0; // the relay marks no rows in postbox's own outbox
     let outcome = Outcome::new(&written, &audit, left_pending, kills_of_owner);
+    // A message is mismarked if its header, key and payload do not all name the same tenant.
     let mismarked = world.mismarked();
     println!(
         "{}",
@@ -94,6 +99,7 @@ pub(in crate::crash) async fn run(sources: &[String], tenants: u64, kills: u64, 
 
 fn tenants_with_losses(written: &Written, audit: &Audit, tenants: u64) -> String {
     let has_lost = |tenant: &Tenant| {
+        // The audit's keys combine the tenant and the aggregate, and `split` separates them again.
         let own = written.committed.iter().copied().filter(|event| Tenant::split(*event).0 == *tenant);
         audit.against(own).lost > 0
     };

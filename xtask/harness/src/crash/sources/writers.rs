@@ -52,6 +52,7 @@ impl Target {
     }
 
     fn payload(&self, seq: u64) -> String {
+        // The payload has 200 bytes, and contains `seq`.
         let payload = load::payload(seq, 200);
         match &self.tenant {
             Some(tenant) => tenant_world::name_in_payload(&payload, tenant),
@@ -233,7 +234,8 @@ impl Writer {
         let schema = &self.shared.target.schema;
         self.session.execute(&format!("UPDATE {schema}.aggregates SET version = version + 1 WHERE id = {key}")).await?;
         if let Some(drawn) = position {
-            // Positions must rise within a stream. If another writer has appended meanwhile, this one stays unused.
+            // Positions must rise within an aggregate, which an event store calls a stream. If another writer has appended
+            // meanwhile, this position stays unused.
             let sql = format!("SELECT coalesce(max(global_position), 0) FROM app.events WHERE stream_id = '{key}'");
             position = (self.session.number(&sql).await? < drawn).then_some(drawn);
         }
@@ -266,6 +268,7 @@ impl Writer {
 
     /// Inserts one or more events with one statement. The first event takes `position` if there is one.
     async fn insert(&mut self, key: u64, position: Option<u64>) -> Result<()> {
+        // One statement in 200 is a burst, and about 30% insert two to five events.
         let count = match self.random.below(200) {
             0 => 1 + self.random.below(BURST_MAX),
             1..60 => 2 + self.random.below(4),
@@ -285,6 +288,7 @@ impl Writer {
             Shape::WalMessages => format!(
                 "SELECT count(pg_logical_emit_message(true, 'outbox', to_json(m)::text)) FROM (VALUES {rows}) m ({columns})"
             ),
+            // The DELETE needs no condition, because no row is ever committed, and each writer sees only its own.
             Shape::Wal => format!("INSERT INTO {table} ({columns}) VALUES {rows}; DELETE FROM {table}"),
             _ => format!("INSERT INTO {table} ({columns}) VALUES {rows}"),
         };
@@ -307,6 +311,7 @@ impl Writer {
 /// Identifies an event. If the application supplies UUIDs, the id is pseudorandom and must arrive unchanged. Otherwise
 /// postbox chooses the id.
 fn event(shape: Shape, key: u64, seq: u64) -> Seen {
+    // The id depends only on the aggregate and the sequence number, so `stop` can derive it again from the journal.
     let mut random = Rng::new(key << 32 | seq);
     let uuid = u128::from(random.next()) << 64 | u128::from(random.next());
     let has_own_id = matches!(shape, Shape::Sequence | Shape::Timestamp | Shape::Wal);
@@ -318,6 +323,7 @@ fn columns(shape: Shape) -> &'static str {
         Shape::Serial | Shape::SerialDeleted | Shape::Outbox | Shape::WalMessages | Shape::WalRetained => {
             "aggregate_type, aggregate_id, event_type, payload"
         }
+        // These are the names in Debezium's default outbox table.
         Shape::Wal => "id, aggregatetype, aggregateid, type, payload",
         Shape::Sequence => "event_id, aggregate_type, aggregate_id, aggregate_sequence, event_type, payload",
         Shape::Timestamp => "id, aggregate_id, event_type, payload",

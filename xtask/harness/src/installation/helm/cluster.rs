@@ -34,6 +34,7 @@ impl Cluster {
         cluster.start_api_server(&etcd_url)?;
 
         cluster.kubectl(&["label", "namespace/default", "pod-security.kubernetes.io/enforce=restricted"])?;
+        // The chart can create objects of these kinds, which a plain API server does not know.
         for kind in ["ServiceMonitor", "PrometheusRule"] {
             cluster.create(&definition(kind).to_string(), &[])?;
         }
@@ -54,6 +55,7 @@ impl Cluster {
         shell::output(shell::command_in(self.folder.path(), "openssl", &["genrsa", "-out", "accounts.key", "2048"]))?;
         fs::write(self.file("tokens.csv"), format!("{TOKEN},admin,admin,system:masters\n"))?;
 
+        // The server generates its self-signed `apiserver.crt` in `--cert-dir`, which is the folder of the kubeconfig.
         let server = json!({"server": format!("https://127.0.0.1:{port}"), "certificate-authority": "apiserver.crt"});
         let config = json!({
             "apiVersion": "v1",
@@ -84,12 +86,14 @@ impl Cluster {
         wait_for("the API server", &mut server, || {
             Ok(self.kubectl(&["get", "--raw=/readyz"]).is_ok() && self.get("namespace/default").is_ok())
         })?;
+        // The servers are dropped in order, so the API server stops before its etcd.
         self.servers.insert(0, server);
         Ok(())
     }
 
     fn spawn(&self, package: &str, program: &str, options: &[&str]) -> Result<Relay> {
         let path = tools::from_conda(&tools::folder(package), package, program)?;
+        // `world::postbox` can run any program. It makes the kernel kill that program when the harness exits.
         let mut command = world::postbox(&path, self.folder.path(), options);
         command.env_clear();
         Relay::spawn(command, self.file(&format!("{program}.log")))

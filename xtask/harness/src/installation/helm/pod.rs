@@ -82,6 +82,7 @@ impl Pod {
 
     /// Starts the container, and waits for its probes.
     pub(super) fn serve(&self) -> Result<Server> {
+        // The variable is found by its value, which also checks that the chart makes postbox listen on the declared port.
         let port = &self.container["ports"][0];
         let listen = format!("0.0.0.0:{}", port["containerPort"]);
         let variable = self.environment.iter().find(|(_, value)| **value == listen);
@@ -90,6 +91,7 @@ impl Pod {
         let address = format!("127.0.0.1:{}", free_port()?);
         let mut command = self.postbox(&words(&self.container["args"])?);
         command.env(variable, &address);
+        // The second argument is the log file, which is named after the address.
         let mut process = Relay::spawn(command, self.folder.path().join(&address))?;
 
         for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
@@ -123,6 +125,7 @@ fn value_of(variable: &Value, cluster: &Cluster) -> Result<String> {
     }
 
     let secret = &variable["valueFrom"]["secretKeyRef"];
+    // The key is formatted as JSON, which supplies the quotes that the Go template needs.
     let output = format!("--output=go-template={{{{index .data {} | base64decode}}}}", secret["key"]);
     cluster.kubectl(&["get", "secret", text(&secret["name"])?, &output])
 }

@@ -4,6 +4,8 @@
 //! This is part of `cargo x crash --tenants`. A tenant is a customer with an outbox of its own. The listing is the table
 //! from which the relays learn the tenants' names. A relay rereads it at each refresh, and probes (checks) idle tenants for
 //! events.
+//!
+//! A tenant is admitted once its writers have started. The missing tenants are those that have yet to be added.
 
 use super::population::Population;
 use crate::source_world::Session;
@@ -16,7 +18,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 use tokio::task::JoinHandle;
 
-/// Each of these is applied at least once, however few the kills are.
+/// The listing's query fails, or returns no row. Each fault is applied at least once, however few relays the run kills.
 const FAULTS: [Fault; 2] = [Fault::Broken, Fault::Empty];
 /// The new tenants are spread over this many rounds, which take about as long as 20 kills.
 const GROWTH_ROUNDS: u64 = 5;
@@ -54,7 +56,7 @@ impl Churn {
 async fn run(population: Population, seed: u64, stop: Arc<AtomicBool>) -> Result<(Population, Changes)> {
     let growth = population.missing().div_ceil(GROWTH_ROUNDS);
     let session = population.world.connect().await?;
-    // The kills use the seed itself.
+    // The kills use the seed itself, so inverting it gives these changes other random numbers.
     let mut operator = Operator { population, session, random: Rng::new(!seed), changes: Changes::default() };
 
     while !stop.load(Relaxed) || operator.population.missing() > 0 || operator.changes.listing_faults < FAULTS.len() {

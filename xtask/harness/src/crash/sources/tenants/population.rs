@@ -40,16 +40,17 @@ impl Population {
         Ok(population)
     }
 
-    /// The tenants with a lower number are busy.
+    /// The number of busy tenants. They have the lowest numbers.
     pub(super) fn busy(&self) -> u64 {
         (self.total / 3).clamp(2, BUSY_MAX)
     }
 
-    /// The tenants with a lower number exist.
+    /// The number of tenants whose writers have started, which is also the number of the next tenant.
     pub(super) fn admitted(&self) -> u64 {
         self.writers.len() as u64
     }
 
+    /// The number of tenants that have yet to join.
     pub(super) fn missing(&self) -> u64 {
         self.total - self.admitted()
     }
@@ -77,6 +78,7 @@ impl Population {
 
     /// Stops all writers, and returns the sum of what they did, with keys that are unique among all tenants.
     pub(super) async fn stop(self) -> Result<Written> {
+        // All writers are signalled first, so that none keeps writing while the loop below waits for another tenant.
         for writers in &self.writers {
             writers.signal_stop();
         }

@@ -14,7 +14,7 @@ use postbox_engine::Rng;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
-/// Twice the lease, so that some kills hit a takeover, and others a relay that has settled.
+/// Twice the lease, so that some kills hit a takeover, and others a relay that is delivering steadily.
 const PAUSE_MAX: Duration = Duration::from_secs(4);
 /// Spreads the kills over a send and its checkpoint.
 const AIM_SPREAD: Duration = Duration::from_millis(10);
@@ -63,10 +63,12 @@ impl<'a> Relays<'a> {
         let mut of_owner = 0;
 
         for kill in 1..=kills {
+            // Without this progress between kills, the relays would blame an event for the crashes and stop sending it.
             wait_for_deliveries(PROGRESS, &mut self.processes, listener)?;
             sleep(PAUSE_MAX.mul_f64(random.unit())).await;
 
-            // An unaimed kill can hit a relay that is checking idle tenants, is standing by, or has no list of the tenants.
+            // Three of four kills are aimed at a relay that serves a busy tenant, just after a delivery. The fourth can hit
+            // one that is checking idle tenants, is standing by, or has no list of the tenants.
             let mut victim = random.below(2) as usize;
             if !kill.is_multiple_of(4) {
                 victim = self.wait_for_owner(victim).await?;
@@ -75,6 +77,7 @@ impl<'a> Relays<'a> {
             }
 
             self.processes[victim].kill()?;
+            // A killed relay releases nothing, so its leases still name it until they are taken over.
             let leases = self.busy_leases(victim).await?;
             of_owner += u64::from(leases > 0);
 
