@@ -7,6 +7,7 @@ use crate::config::Settings;
 use crate::receive::{Queues, TENANT_LIFETIME};
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
 
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -18,6 +19,8 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until `stopped` closes. It takes one of the connections that are reserved for checking idle tenants.
+///
+/// It logs no error, because the tenant's turns open and renew the same queue, and report why that fails.
 pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch::Receiver<()>) {
     // A tenant has one database, and so one queue at most. All its consumers are declared.
     let Some(database) = settings.queues().pop() else { return };
@@ -25,7 +28,7 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
 
     let renew = async {
         loop {
-            let renewed = within_budget(server, &queues, timeout(QUERY_TIMEOUT, queues.renew())).await;
+            let renewed = within_budget(server, &queues, queues.renew()).await;
             let has_queue = matches!(renewed, Ok(Ok(roster)) if roster.has_queue());
             // Renewing after a third of the lifetime leaves time for retries before the declarations expire.
             sleep(if has_queue { TENANT_LIFETIME / 3 } else { RETRY_INTERVAL }).await;
@@ -42,10 +45,39 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
 }
 
 /// Disconnects before it gives the reservation back, so that an idle tenant holds no connection outside the budget.
-async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> T {
+async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> Result<T, Elapsed> {
     let _connection = server.reserve_connection().await;
 
-    let result = work.await;
+    // The time starts only now, because the wait for a connection grows with the number of tenants.
+    let result = timeout(QUERY_TIMEOUT, work).await;
     queues.disconnect().await;
     result
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::tenants::Tenants;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_wait_for_a_connection_does_not_count_as_query_time() {
+        let config = "tenants = { file = 'tenants.txt', url = 'postgres://me@127.0.0.1/shop_{tenant}' }";
+        let settings: Settings = toml::from_str(config).unwrap();
+        let tenants = Tenants::new(&settings).ok().flatten().unwrap();
+        let tenant = settings.sample_tenant().unwrap().settings;
+        let queues = Queues::new(&tenant, tenant.source_database().queue(), |_| true).unwrap();
+
+        let server = Server::new(&tenants.context);
+        server.probes.set_capacity(1);
+        let only_connection = server.reserve_connection().await;
+        let other_tenant = async {
+            sleep(2 * QUERY_TIMEOUT).await;
+            drop(only_connection);
+        };
+
+        let query = async { sleep(QUERY_TIMEOUT / 2).await };
+        let (finished, ()) = tokio::join!(within_budget(&server, &queues, query), other_tenant);
+
+        assert!(finished.is_ok());
+    }
 }
