@@ -391,9 +391,11 @@ fn types(schema: &Value) -> BTreeSet<&str> {
     }
 }
 
+/// The only values that the schema allows, if it lists them. A value must satisfy both `enum` and `const`.
 fn values(schema: &Value) -> Option<Vec<&Value>> {
     match (schema.get("enum"), schema.get("const")) {
-        (Some(Value::Array(values)), _) => Some(values.iter().collect()),
+        (Some(Value::Array(values)), Some(only)) => Some(values.iter().filter(|value| *value == only).collect()),
+        (Some(Value::Array(values)), None) => Some(values.iter().collect()),
         (_, item) => item.map(|value| vec![value]),
     }
 }
@@ -517,6 +519,16 @@ mod tests {
 
         assert_eq!(widened.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::OldConsumers; 2]);
         assert_eq!(narrowed.iter().map(|b| b.breaks).collect::<Vec<_>>(), [Affected::NewConsumers; 2]);
+    }
+
+    #[test]
+    fn a_constant_beside_a_choice_is_compared() {
+        let old = json!({"enum": ["new", "paid"], "const": "new"});
+        let new = json!({"enum": ["new", "paid"], "const": "paid"});
+
+        let affected = Vec::from_iter(breaking_changes(&old, &new).iter().map(|change| change.breaks));
+
+        assert_eq!(affected, [Affected::OldConsumers, Affected::NewConsumers]);
     }
 
     #[test]
