@@ -153,7 +153,8 @@ async fn a_caught_exception_rolls_back_only_its_block() {
         let sql = "CREATE FUNCTION place() RETURNS void LANGUAGE plpgsql AS $$ BEGIN
                PERFORM postbox.publish('a', '1', 'before');
                BEGIN
-                 PERFORM postbox.publish('a', '1', 'undone'), 1 / 0;
+                 PERFORM postbox.publish('a', '1', 'undone');
+                 RAISE division_by_zero;
                EXCEPTION WHEN division_by_zero THEN PERFORM postbox.publish('a', '1', 'handled');
                END;
              END $$;

@@ -46,7 +46,7 @@ async fn a_writer_notifies_once_and_only_when_the_wake_lease_has_passed() {
         assert_eq!(next(&mut notifications).await.payload(), "the relay is awake");
         assert_eq!(next(&mut notifications).await.payload(), "");
 
-        // A statement notifies once, however many rows it inserts.
+        // The relay gets one notification, however many rows a statement inserts.
         let many = "
             SELECT setval('postbox.wake', 1);
             INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)

@@ -95,8 +95,9 @@ fn promoting_a_lagging_standby_skips_no_event() {
         pair.wait_until_published(id);
     }
 
-    let newest = "SELECT max(id) < 100 FROM postbox.outbox";
-    assert_eq!(pair.standby.execute(&pair.database, newest).unwrap()[0][0].as_deref(), Some("t"));
+    // The old primary had reached id 49.
+    let reuses_ids = "SELECT max(id) <= 49 FROM postbox.outbox";
+    assert_eq!(pair.standby.execute(&pair.database, reuses_ids).unwrap()[0][0].as_deref(), Some("t"));
     let stdout = pair.relay.stdout.clone();
     pair.relay.stop();
     let lines = stdout.all();
