@@ -48,7 +48,7 @@ pub(crate) fn unrecorded_gap(subscription: &Subscription) -> String {
     )
 }
 
-#[allow(dead_code, reason = "NATS has a lower limit of its own")]
+#[allow(dead_code, reason = "a build with only NATS never calls this, because NATS has a lower limit of its own")]
 pub(crate) fn oversize_gap(message: &str, bytes: usize) -> String {
     format!(
         "{message} has {bytes} bytes, and was left in the broker; hint: while it is there, raise event_bytes_max to that \
@@ -56,7 +56,8 @@ pub(crate) fn oversize_gap(message: &str, bytes: usize) -> String {
     )
 }
 
-/// One line of the preview that `postbox seek` prints. `unit` is the text before the new position.
+/// One line of the preview that `postbox seek` prints. `unit` is the text before the new position, such as
+/// "continues after message".
 pub(crate) fn preview<P: Ord + std::fmt::Display>(unit: &str, from: Option<P>, to: P) -> String {
     let Some(from) = from else { return format!("{unit} {to}") };
 

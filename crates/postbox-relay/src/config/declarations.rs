@@ -35,6 +35,8 @@ impl Settings {
         // Each of these suggests a broker. An unused sink table is, for example, `[stream.main.kafka]` without `sink`.
         let is_plain =
             main.dead_topic.is_none() && main.registry.is_none() && main.unused_sink_table(MAIN_STREAM).is_none();
+
+        // A file that lists its consumers, or has several streams, says with `sink = "queue"` which stream feeds them.
         let has_consumer_table = self.receive.values().any(|consumer| consumer.provenance == Provenance::File);
 
         is_plain && self.stream.len() == 1 && !has_consumer_table && self.may_have_subscribers()
@@ -45,7 +47,8 @@ impl Settings {
         self.stream.get(stream).is_some_and(|section| section.sink == SinkType::QUEUE || self.feeds_subscribers())
     }
 
-    /// Whether a relay without a file would deliver this stream to the same consumers.
+    /// Whether a relay without a file would deliver this stream to the same consumers. If so, the two kinds of relay may
+    /// take over from each other, as in a rollback. The routes do not matter, because the declarations store them.
     pub(crate) fn needs_no_file(&self, stream: &str) -> bool {
         // Such a relay knows only the default database, which is that of a consumer without the key `source`.
         let is_local = self.consumers_fed_by(stream).all(|(_, consumer)| consumer.source.is_none());

@@ -222,6 +222,7 @@ fn derived_ids_never_change() {
 
     assert_eq!(id(&[]), "b223f912-af37-8117-aad0-100a3fade6b7");
     assert_eq!(id(&[("ce_source", "/shop/café"), ("ce_id", "A-1")]), "d0ee5ce9-574b-8ce8-ad03-3f7e8bce1d42");
+    // Another producer's CloudEvent id is unique only within its source, so even a UUID is hashed with that source.
     assert_eq!(id(&[("ce_source", "/shop"), ("ce_id", ID)]), "6811f5ad-b4f0-8d7c-9279-255de0781c5f");
     assert_eq!(
         id(&[("event_id", ID), ("dead-reason", "x"), ("dead-attempts", "1")]),
@@ -252,7 +253,7 @@ fn a_dead_letter_keeps_its_id_only_where_its_event_cannot_arrive() {
 
     assert_eq!(with("from = 'nats'\ntopics = ['events.dead']").event_id.to_string(), ID);
     // The wildcard covers `events.order`, the event's own topic. On RabbitMQ, the receiver cannot see which topics feed the
-    // queue. In both cases, the operator must choose with `dead_letters`.
+    // queue. In both cases, the operator must choose with `dead_letters`. The first rule holds even for a legacy consumer.
     assert!(is_dead_with(&with("from = 'nats'\ntopics = ['events.>']\nrecognition = 'legacy'"), "dead_letters"));
     assert!(is_dead_with(&with("from = 'rabbitmq'\ntopics = ['billing']"), "dead_letters"));
     assert_eq!(with("dead_letters = 'ignore'").fate, Fate::Ignore);
@@ -283,6 +284,7 @@ fn a_huge_field_is_kept_as_the_payload_until_the_limit_is_raised() {
     let dead = decoded(Incoming { body: None, ..message(None, &[("data", &field)], "") }, "");
     assert!(is_dead_with(&dead, "event_bytes_max") && dead.headers.len() < 100);
 
+    // A configured field must be present, so `fields.aggregate_id` shows that the dead event has kept its position too.
     let event = event_of(original(&dead), "event_bytes_max = '32MB'\nfields.aggregate_id = 'position'");
     assert!(event.fate == Fate::Apply && event.headers.len() > field.len());
 }

@@ -336,8 +336,8 @@ fn events_flow_while_four_hundred_topics_are_missing() {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
-    let many_retries = "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }";
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, many_retries, "");
+    let quick_retries = "retry = { base = \"50ms\", pause_max = \"500ms\" }";
+    let (folder, database) = to_topic(&broker.bootstrap(), &topic, quick_retries, "");
     let missing = format!(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload, destination)
          SELECT 'order', 'm' || n, 'order.moved', '0', '{topic}-missing-' || n
@@ -374,8 +374,8 @@ fn a_failing_key_blocks_no_other() {
     let missing = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
-    let many_retries = "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }";
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, many_retries, "");
+    let quick_retries = "retry = { base = \"50ms\", pause_max = \"500ms\" }";
+    let (folder, database) = to_topic(&broker.bootstrap(), &topic, quick_retries, "");
     // `write` gives 20 events to each of the keys `a0` to `a999`. Those of `a0` wait behind this one, whose topic is
     // missing.
     let id = write_to(&database, "a0", &missing);
