@@ -2,15 +2,13 @@
 //!
 //! A declaration is the stored copy of a consumer's settings. It counts as live for `TENANT_LIFETIME` after each renewal.
 
-use super::server::Server;
+use super::server::{Server, within_timeout};
 use crate::config::Settings;
 use crate::receive::{Queues, TENANT_LIFETIME};
+use postbox_engine::SourceError;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::error::Elapsed;
 use tokio::time::{sleep, timeout};
-
-const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A tenant may be listed before it is migrated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -29,7 +27,7 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
     let renew = async {
         loop {
             let renewed = within_budget(server, &queues, queues.renew()).await;
-            let has_queue = matches!(renewed, Ok(Ok(roster)) if roster.has_queue());
+            let has_queue = renewed.is_ok_and(|roster| roster.has_queue());
             // Renewing after a third of the lifetime leaves time for retries before the declarations expire.
             sleep(if has_queue { TENANT_LIFETIME / 3 } else { RETRY_INTERVAL }).await;
         }
@@ -41,15 +39,23 @@ pub(super) async fn run(server: &Server, settings: &Settings, mut stopped: watch
     }
 
     // Withdrawing saves the application's next release from waiting until these declarations expire.
-    let _ = timeout(WITHDRAWAL_TIMEOUT, within_budget(server, &queues, queues.withdraw())).await;
+    let withdraw = async {
+        queues.withdraw().await;
+        Ok(())
+    };
+    let _ = timeout(WITHDRAWAL_TIMEOUT, within_budget(server, &queues, withdraw)).await;
 }
 
 /// Disconnects before it gives the reservation back, so that an idle tenant holds no connection outside the budget.
-async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Output = T>) -> Result<T, Elapsed> {
+async fn within_budget<T>(
+    server: &Server,
+    queues: &Queues,
+    query: impl Future<Output = Result<T, SourceError>>,
+) -> Result<T, SourceError> {
     let _connection = server.reserve_connection().await;
 
     // The time starts only now, because the wait for a connection grows with the number of tenants.
-    let result = timeout(QUERY_TIMEOUT, work).await;
+    let result = within_timeout(query).await;
     queues.disconnect().await;
     result
 }
@@ -58,6 +64,7 @@ async fn within_budget<T>(server: &Server, queues: &Queues, work: impl Future<Ou
 mod tests {
     use super::*;
     use crate::tenants::Tenants;
+    use crate::tenants::server::QUERY_TIMEOUT;
 
     #[tokio::test(start_paused = true)]
     async fn the_wait_for_a_connection_does_not_count_as_query_time() {
@@ -75,7 +82,10 @@ mod tests {
             drop(only_connection);
         };
 
-        let query = async { sleep(QUERY_TIMEOUT / 2).await };
+        let query = async {
+            sleep(QUERY_TIMEOUT / 2).await;
+            Ok(())
+        };
         let (finished, ()) = tokio::join!(within_budget(&server, &queues, query), other_tenant);
 
         assert!(finished.is_ok());

@@ -6,14 +6,19 @@
 use super::Context;
 use super::budget::{Budget, Grant};
 use crate::config::TenantsSection;
-use postbox_engine::SourceError;
+use postbox_engine::{SourceError, SourceErrorKind};
 use postbox_sources::internal::tenants::{Probe, ProbeConnection, Probed};
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
 /// Probes get one connection in this many.
 const PROBE_DIVISOR: usize = 10;
+
+/// The limit for a probe, a status query or a renewal of declarations. It includes the time to connect.
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) struct Server {
     connections_max: usize,
@@ -94,4 +99,12 @@ impl Server {
     fn idle(&self) -> MutexGuard<'_, Vec<ProbeConnection>> {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Keeps a tenant whose database hangs from holding a connection of `probes` for long.
+pub(super) async fn within_timeout<T>(query: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
+    timeout(QUERY_TIMEOUT, query).await.unwrap_or_else(|_| {
+        let message = format!("the database did not answer within {QUERY_TIMEOUT:?}");
+        Err(SourceError::new(SourceErrorKind::Unavailable, message))
+    })
 }

@@ -14,27 +14,24 @@ use super::declarations;
 use super::expiry;
 use super::policy::{Plan, Progress, SLICE};
 use super::relays::Assignment;
-use super::server::Server;
+use super::server::{Server, within_timeout};
 use super::turn::{Outcome, Turn};
 use crate::config::{Settings, TenantSettings};
 use crate::failure::with_causes;
 use crate::streams;
 use postbox_engine::internal::TurnOptions;
-use postbox_engine::{SourceError, SourceErrorKind, Stopped};
+use postbox_engine::{SourceError, Stopped};
 use postbox_sources::internal::tenants::{Probe, Probed};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{SemaphorePermit, watch};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// Another relay's tenant is still probed once in this many intervals, in case that relay leaves its events waiting.
 const FOREIGN_INTERVALS: u32 = 8;
 
 /// A failing tenant is probed at most this many intervals apart.
 const FAILING_INTERVALS_MAX: u32 = 4;
-
-/// The limit for a probe or a status query, with its connection.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often the status of a tenant is read while it has work, and while it only has events that are not due or dead.
 const BUSY_STATUS_INTERVAL: Duration = Duration::from_secs(10);
@@ -348,13 +345,6 @@ async fn unless_closed<T>(mut stopped: watch::Receiver<()>, work: impl Future<Ou
         _ = stopped.changed() => None,
         result = work => Some(result),
     }
-}
-
-async fn within_timeout<T>(query: impl Future<Output = Result<T, SourceError>>) -> Result<T, SourceError> {
-    timeout(QUERY_TIMEOUT, query).await.unwrap_or_else(|_| {
-        let message = format!("the database did not answer within {QUERY_TIMEOUT:?}");
-        Err(SourceError::new(SourceErrorKind::Unavailable, message))
-    })
 }
 
 /// An eighth of the shortest retention, so that no event stays much longer than it would with a connected relay.
