@@ -268,6 +268,12 @@ impl<'a> Database<'a> {
         self.is_own_outbox() && !self.location().is_mysql()
     }
 
+    /// Whether the database has SQL objects of postbox that its source neither checks nor repairs. postbox's own outbox on
+    /// PostgreSQL or SQLite does both itself, and MongoDB and DynamoDB have no such objects.
+    pub(crate) fn needs_separate_schema_check(self) -> bool {
+        !self.is_own_outbox_on_postgres_or_sqlite() && self.product_without_sql().is_none()
+    }
+
     fn source(self) -> Result<Box<dyn SourceOptions>, SourceError> {
         if let Some(dynamodb) = &self.section.dynamodb {
             dynamodb.source()

@@ -171,9 +171,7 @@ impl Service {
     async fn check_source(&self, database: Database<'_>) -> Result<Vec<Finding>, Failure> {
         let admin = self.admin(database)?;
         let mut findings = admin.check().await;
-        // `objects::check` verifies postbox's SQL schema. `admin.check` has done that for the own outbox on PostgreSQL and
-        // SQLite, and MongoDB and DynamoDB have no such schema.
-        if !database.is_own_outbox_on_postgres_or_sqlite() && database.product_without_sql().is_none() {
+        if database.needs_separate_schema_check() {
             objects::check(&database.location(), &mut findings).await;
         }
 

@@ -80,10 +80,8 @@ impl Service {
 
     /// Returns one line per change.
     pub(crate) async fn repair(&self, database: Database<'_>) -> Result<Vec<String>, Error> {
-        // `objects::repair` recreates the missing objects of postbox's SQL schema. postbox's own outbox on PostgreSQL or
-        // SQLite does that in its own `repair`, and MongoDB and DynamoDB have no such schema.
-        let has_shared_schema = database.is_queue
-            || !database.is_own_outbox_on_postgres_or_sqlite() && database.product_without_sql().is_none();
+        // `objects::repair` recreates the missing objects of postbox's SQL schema. A queue has no source that could do so.
+        let has_shared_schema = database.is_queue || database.needs_separate_schema_check();
 
         let mut changes = if has_shared_schema { objects::repair(&database.location()).await? } else { Vec::new() };
         if !database.is_queue {
