@@ -197,6 +197,17 @@ fn no_part_of_a_time_is_dropped() {
 }
 
 #[test]
+fn a_leap_second_is_refused_in_the_compact_form() {
+    let local_time = logical("long", "local-timestamp-millis");
+    let time_of_day = logical("int", "time-millis");
+
+    for (schema, text) in [(&local_time, "20161231T235960"), (&time_of_day, "235960.5")] {
+        assert!(encode(schema, &format!("{text:?}")).unwrap_err().contains("leap second"), "{text}");
+    }
+    assert!(encode(&time_of_day, r#""235959.060""#).is_ok());
+}
+
+#[test]
 fn a_referenced_schema_supplies_its_names() {
     let imports = [("shop.Order".into(), ORDER.into())];
     let avro = Avro::compile(r#"{"type": "array", "items": "shop.State"}"#, &imports).unwrap();

@@ -75,8 +75,10 @@ impl Time {
         };
         let nanos = nanos.ok_or_else(|| Mismatch::new(format!("is not written like {example}")))?;
 
-        // jiff silently reads second 60 as 59, so only the text reveals a leap second.
-        if text.contains(":60") {
+        // jiff silently reads second 60 as 59, so only the text reveals a leap second. The compact form, as in
+        // `235960.5`, has no colons and is accepted only without an offset.
+        let without_fraction = text.split(['.', ',']).next().unwrap_or(text);
+        if text.contains(":60") || without_fraction.ends_with("60") {
             return Err(Mismatch::new("is a leap second, which Avro cannot express"));
         }
         if nanos % self.unit_nanos != 0 {
