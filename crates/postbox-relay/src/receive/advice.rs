@@ -75,14 +75,19 @@ pub(crate) fn ignored_events(consumer: &StoredConsumer, counts: &[(String, u64)]
     let name = &consumer.name;
     let counts = Vec::from_iter(counts.iter().map(|(event_type, count)| format!("{count} of {event_type:?}")));
 
-    // A backfill reads the outbox, so it suits only a consumer that knows its events by the outbox's ids.
+    let from_outbox = format!("run `postbox consumers backfill {} --ignored`", shell_quote(name));
+    let from_broker =
+        format!("run `postbox seek {} --to 7d`, or have their publisher replay that type", shell_quote(name));
+
+    // A backfill reads the local outbox, so it suits only a consumer that knows its events by the outbox's ids.
     // `file()` has the options that a configuration file declared. They may take the id from a field of the message.
-    let hint = match consumer.file().filter(|file| file.changes_ids) {
-        None => format!("to deliver them, run `postbox consumers backfill {} --ignored`", shell_quote(name)),
-        Some(_) => format!(
-            "to deliver them, run `postbox seek {} --to 7d`, or have their publisher replay that type",
-            shell_quote(name)
-        ),
+    let hint = match consumer.file() {
+        Some(file) if file.changes_ids => format!("to deliver them, {from_broker}"),
+        // A broker to which this service publishes may also have the events of other services.
+        Some(file) if file.broker.is_some() => {
+            format!("if this service has published them, {from_outbox}; otherwise {from_broker}")
+        }
+        _ => format!("to deliver them, {from_outbox}"),
     };
     let problem = format!("consumer {name} has ignored events that it wants now: {}", counts.join(", "));
     (!counts.is_empty()).then_some(Advice { problem, hint })

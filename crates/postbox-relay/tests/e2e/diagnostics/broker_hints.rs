@@ -5,6 +5,7 @@ use crate::support::outbox::Outbox;
 use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::Queue;
 use postbox_testkit::services::{Kafka, KafkaOptions, TcpProxy};
+use postbox_testkit::unique_name;
 use std::collections::BTreeSet;
 use std::net::TcpListener;
 
@@ -56,6 +57,59 @@ fn an_ignoring_route_releases_an_unbound_rabbitmq_event() {
         let ids = messages.iter().map(|message| uuid::Uuid::from_bytes(message.event_id).to_string());
         BTreeSet::from_iter(ids) == expected
     });
+}
+
+#[test]
+fn the_hint_for_ignored_events_also_brings_those_of_another_service() {
+    const PROBLEM: &str = "has ignored events that it wants now";
+    let kafka = Kafka::shared();
+    let topic = unique_name("ignored");
+    kafka.create_topic(&topic, 1, &[]).unwrap();
+    let brokers = format!("kafka.brokers = '{}'\n", kafka.bootstrap());
+    let stream = format!("[stream.main]\nsink = 'kafka'\nroutes = [{{ topic = '{topic}' }}]\n{brokers}");
+
+    let other_service = Outbox::sqlite();
+    other_service.configure(&stream);
+    other_service.publish("order.paid");
+    let _other_relay = other_service.folder.leading_relay();
+
+    // This service publishes to the same topic, and consumes it.
+    let service = Outbox::postgres();
+    let deploy = |event_types: &str| {
+        service.configure(&format!(
+            "{stream}[receive.billing]\nfrom = 'kafka'\ntopics = ['{topic}']\ngroup = '{topic}'\n\
+             event_types = [{event_types}]\n{brokers}"
+        ));
+        service.folder.start(&["run", "--migrate"])
+    };
+    let count_ignored = || service.number("SELECT count(*) FROM postbox.queue_ignored");
+    let count_queued = || service.number("SELECT count(*) FROM postbox.queue_event");
+
+    service.folder.ok(&["migrate", "queue"]);
+    service.publish("order.paid");
+    let old = deploy("'order.placed'");
+    until("both events are ignored", || count_ignored() == 2);
+    old.stop();
+
+    let new = deploy("'order.placed', 'order.paid'");
+    new.stderr.wait_for(PROBLEM);
+    let report = service.folder.run(&["check"]).stdout;
+    let (_, hint) = report.split_once(PROBLEM).unwrap();
+    let follow = |after: &str| {
+        let (_, rest) = hint.split_once(&format!("{after} run `postbox ")).unwrap();
+        let (command, _) = rest.split_once('`').unwrap();
+        service.folder.ok(&Vec::from_iter(command.split(' ').chain(["--yes"])));
+    };
+
+    follow("if this service has published them,");
+    assert_eq!(count_queued(), 1);
+
+    follow("otherwise");
+    until("the other service's event is queued", || count_queued() == 2);
+
+    let report = service.folder.run(&["check"]).stdout;
+    assert!(report.contains(&topic) && !report.contains(PROBLEM), "{report}");
+    new.stop();
 }
 
 /// Starts a broker that answers on its own port, but advertises the port of a proxy that has stopped.
