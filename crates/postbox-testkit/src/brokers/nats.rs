@@ -52,17 +52,17 @@ impl Nats {
 
     /// Starts a separate server with these further settings.
     pub fn start(settings: &str) -> Result<Nats> {
-        Nats::start_program("nats-server", free_port()?, "", settings)
+        Nats::start_program(&["nats-server"], free_port()?, "", settings)
     }
 
     /// Like [`Nats::start`], with a JetStream domain.
     pub fn start_in_domain(domain: &str, settings: &str) -> Result<Nats> {
-        Nats::start_program("nats-server", free_port()?, &format!("domain: {domain}"), settings)
+        Nats::start_program(&["nats-server"], free_port()?, &format!("domain: {domain}"), settings)
     }
 
     /// Starts a separate server of a version from PyPI, without authentication.
     pub fn start_version(version: &str) -> Result<Nats> {
-        Nats::start_program(&Nats::program(version)?, free_port()?, "", "")
+        Nats::start_program(&[&Nats::program(version)?], free_port()?, "", "")
     }
 
     fn program(version: &str) -> Result<String> {
@@ -78,6 +78,10 @@ impl Nats {
     /// Starts three nodes of a version from PyPI, without authentication. Each is called `nPORT`.
     pub fn cluster(version: &str) -> Result<[Nats; 3]> {
         let program = Nats::program(version)?;
+        // NATS 2.10 has a race at startup, after which a node's votes reach no peer and it never joins the cluster.
+        // One thread avoids that race.
+        let command = ["env", "GOMAXPROCS=1", &program];
+
         let ports: [u16; 6] = free_ports()?;
         let (client_ports, route_ports) = ports.split_at(3);
         let routes = Vec::from_iter(route_ports.iter().map(|port| format!("\"nats://127.0.0.1:{port}\""))).join(", ");
@@ -88,15 +92,16 @@ impl Nats {
             let settings = format!(
                 "server_name: n{port}\ncluster {{ name: test, listen: 127.0.0.1:{route}, routes: [{routes}] }}"
             );
-            Nats::start_program(&program, port, "", &settings)
+            Nats::start_program(&command, port, "", &settings)
         };
         Ok([start(0)?, start(1)?, start(2)?])
     }
 
     /// `jetstream` goes inside the configuration's `jetstream` block, and `settings` at its top level. The supervisor
     /// replaces `{folder}` with the server's temporary folder.
-    fn start_program(program: &str, port: u16, jetstream: &str, settings: &str) -> Result<Nats> {
-        let mut server = Supervisor::in_folder("NATS", &[program, "-c", "{folder}/nats.conf"], Vec::new())?;
+    fn start_program(command: &[&str], port: u16, jetstream: &str, settings: &str) -> Result<Nats> {
+        let command = [command, &["-c", "{folder}/nats.conf"]].concat();
+        let mut server = Supervisor::in_folder("NATS", &command, Vec::new())?;
         let folder = server.folder();
         let config = format!(
             "listen: 127.0.0.1:{port}\nmax_payload: {PAYLOAD_BYTES_MAX}\n\
