@@ -76,6 +76,7 @@ impl<'a> Fixture<'a> {
     fn assert_delivered(mut self, events: usize) {
         self.reader.until_in_order(events);
         self.until_settled();
+        assert_eq!(self.reader.different_events(), events, "a repeat must keep its event's id");
         assert_eq!(execute(&self.database, "SELECT count(*) FROM postbox.held")[0][0].as_deref(), Some("0"));
         assert_eq!(self.times_logged("lease acquired"), 1);
         self.relay.stop();

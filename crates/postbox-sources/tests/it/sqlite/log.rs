@@ -431,15 +431,17 @@ async fn retention_deletes_what_every_stream_has_passed() {
     fast.release().await.unwrap();
     assert_eq!(file.count(COUNT_EVENTS), 1300, "without a retention, nothing is deleted");
 
-    let fast = open(keep("fast", Some(Duration::from_secs(3600)))).await;
-    drop(fast); // its thread runs one batch of retention before it ends, and finds no event old enough
-    open(keep("third", None)).await.release().await.unwrap();
-    let _fast = open(Options { relay: "other".into(), ..keep("third", Some(Duration::ZERO)) }).await;
-    // A stream that has only begun has passed nothing.
-    assert_eq!(file.count(COUNT_EVENTS), 1300);
+    // A source's thread runs the first batch of retention before it handles the release.
+    let run_first_batch = async |options| open(options).await.release().await.unwrap();
+    run_first_batch(keep("fast", Some(Duration::from_secs(3600)))).await;
+    assert_eq!(file.count(COUNT_EVENTS), 1300, "no event is old enough");
+
+    // Without a retention, a new stream starts at the first event.
+    run_first_batch(keep("third", None)).await;
+    run_first_batch(keep("third", Some(Duration::ZERO))).await;
+    assert_eq!(file.count(COUNT_EVENTS), 1300, "the new stream has passed nothing");
 
     db.execute("DELETE FROM postbox_lease WHERE stream = 'third'", []).unwrap();
-    db.execute("UPDATE postbox_lease SET owner = NULL, until = NULL WHERE stream = 'fast'", []).unwrap();
     let _fast = open(keep("fast", Some(Duration::ZERO))).await;
     until("only the dead event and the slow stream's backlog are left", || file.count(COUNT_EVENTS) == 101);
     assert_eq!(file.count("SELECT min(id) FROM postbox_outbox"), 1, "the dead event stays");
