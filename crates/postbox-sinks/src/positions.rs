@@ -11,6 +11,7 @@ use std::cmp::Ordering;
 /// Marks a group that follows a stored position. A database without that position has therefore lost it.
 pub(crate) const FOLLOWER_MARK: &str = "postbox-follower";
 
+/// The error of a reader that finds its topic or group deleted, recreated or moved by someone else.
 pub(crate) const GROUP_CHANGED: &str = "the topic or its group was changed in the broker; hint: the receiver continues \
     by itself; if this repeats, another application or database uses the same `group`";
 
@@ -48,7 +49,10 @@ pub(crate) fn unrecorded_gap(subscription: &Subscription) -> String {
     )
 }
 
-#[allow(dead_code, reason = "a build with only NATS never calls this, because NATS has a lower limit of its own")]
+#[allow(
+    dead_code,
+    reason = "a build with only NATS never calls this, because NATS has a smaller size limit of its own"
+)]
 pub(crate) fn oversize_gap(message: &str, bytes: usize) -> String {
     format!(
         "{message} has {bytes} bytes, and was left in the broker; hint: while it is there, raise event_bytes_max to that \

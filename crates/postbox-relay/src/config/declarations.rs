@@ -4,6 +4,19 @@
 //! A declaration is what one process stores in the database about a consumer: its types, topics and policy. A subscriber is a
 //! consumer that has subscribed to the stream `main` in the database, and needs no configuration file. A consumer that
 //! `is_fed_by_streams` has no broker: streams write straight into its queue.
+//!
+//! To learn where a stream's events go, ask `fills_queues`. The other predicates explain that answer for `main`. With
+//! postbox's own outbox on PostgreSQL or MySQL, they give:
+//!
+//! | Configuration of `main`       | `may_have_subscribers` | `feeds_subscribers` | `fills_queues` | `needs_no_file` |
+//! |-------------------------------|------------------------|---------------------|----------------|-----------------|
+//! | None                          | yes                    | yes                 | yes            | yes             |
+//! | No `sink`, but a `dead_topic` | yes                    | no                  | no             | no              |
+//! | `sink = "queue"`              | no                     | no                  | yes            | yes             |
+//! | Any other `sink`              | no                     | no                  | no             | no              |
+//!
+//! The second row is ambiguous. That stream prints its events until a consumer subscribes. Then it pauses and asks for a
+//! `sink`, because printing would lose the subscriber's events.
 
 use super::database::Database;
 use super::receive::{Provenance, ReceiveSettings};
@@ -17,6 +30,7 @@ impl Settings {
     /// Whether the stream `main` reads postbox's own outbox, in a database that can have a queue.
     pub(crate) fn has_outbox_beside_queue(&self) -> bool {
         // With tenants, the outboxes are in the tenants' own databases or schemas, so `[source]` does not decide this.
+        // `open_queue` does not connect. It checks the URL, and refuses SQLite.
         let database = self.source_database();
         let can_have_queue = self.tenants.is_some() || database.open_queue().is_ok();
 
@@ -44,6 +58,7 @@ impl Settings {
 
     /// Whether the stream delivers into consumers' queues, with `sink = "queue"` or without a sink.
     pub(crate) fn fills_queues(&self, stream: &str) -> bool {
+        // `feeds_subscribers` needs no name, because it holds only if `main` is the only stream.
         self.stream.get(stream).is_some_and(|section| section.sink == SinkType::QUEUE || self.feeds_subscribers())
     }
 
@@ -58,7 +73,7 @@ impl Settings {
     /// The queue in the stream's own database, which lists its consumers. `None` if that database cannot have one.
     pub(crate) fn queue_beside(&self, stream: &str) -> Option<Database<'_>> {
         let database = self.database_of(self.stream.get(stream)?);
-        // The products without SQL are MongoDB and DynamoDB.
+        // Unlike in `has_outbox_beside_queue`, the source may be of any type, so MongoDB and DynamoDB must be ruled out.
         let is_possible = database.product_without_sql().is_none() && database.open_queue().is_ok();
 
         is_possible.then(|| database.queue())
@@ -77,6 +92,7 @@ impl Settings {
 
     /// The settings with further consumers. A stream that feeds subscribers gets the queue sink in place of the default,
     /// stdout. Its sink stays implicit, so the source still refuses the stream if it has delivered to a broker before.
+    /// `Told` describes that guard.
     pub(crate) fn with_consumers(&self, consumers: impl IntoIterator<Item = (String, ReceiveSettings)>) -> Settings {
         let mut settings = self.clone();
         for (name, consumer) in consumers {

@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 /// A tenant may be listed before it is migrated.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
-/// With many tenants, some declarations expire instead, so that the relay stops soon.
+/// Lets the relay stop soon even with many tenants. A declaration that is not withdrawn in this time expires later.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Runs until `stopped` closes. It takes one of the connections that are reserved for checking idle tenants.
