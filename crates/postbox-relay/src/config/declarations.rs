@@ -4,19 +4,6 @@
 //! A declaration is what one process stores in the database about a consumer: its types, topics and policy. A subscriber is a
 //! consumer that has subscribed to the stream `main` in the database, and needs no configuration file. A consumer that
 //! `is_fed_by_streams` has no broker: streams write straight into its queue.
-//!
-//! To learn where a stream's events go, ask `fills_queues`. The other predicates explain that answer for `main`. With
-//! postbox's own outbox on PostgreSQL or MySQL, they give:
-//!
-//! | Configuration of `main`       | `may_have_subscribers` | `feeds_subscribers` | `fills_queues` | `needs_no_file` |
-//! |-------------------------------|------------------------|---------------------|----------------|-----------------|
-//! | None                          | yes                    | yes                 | yes            | yes             |
-//! | No `sink`, but a `dead_topic` | yes                    | no                  | no             | no              |
-//! | `sink = "queue"`              | no                     | no                  | yes            | yes             |
-//! | Any other `sink`              | no                     | no                  | no             | no              |
-//!
-//! The second row is ambiguous. That stream prints its events until a consumer subscribes. Then it pauses and asks for a
-//! `sink`, because printing would lose the subscriber's events.
 
 use super::database::Database;
 use super::receive::{Provenance, ReceiveSettings};
@@ -26,6 +13,18 @@ use postbox_sinks::registry::SinkType;
 use postbox_sources::internal::queue::{DeclarerKind, MAIN_STREAM, Options, OwnDeclaration};
 use serde_json::{Value, json};
 
+/// To learn where a stream's events go, ask `fills_queues`. The other predicates explain that answer for `main`. With
+/// postbox's own outbox on PostgreSQL or MySQL, they give:
+///
+/// | Configuration of `main`       | `may_have_subscribers` | `feeds_subscribers` | `fills_queues` | `needs_no_file` |
+/// |-------------------------------|------------------------|---------------------|----------------|-----------------|
+/// | None                          | yes                    | yes                 | yes            | yes             |
+/// | No `sink`, but a `dead_topic` | yes                    | no                  | no             | no              |
+/// | `sink = "queue"`              | no                     | no                  | yes            | yes             |
+/// | Any other `sink`              | no                     | no                  | no             | no              |
+///
+/// The second row is ambiguous. That stream prints its events until a consumer subscribes. Then it pauses and asks for a
+/// `sink`, because printing would lose the subscriber's events.
 impl Settings {
     /// Whether the stream `main` reads postbox's own outbox, in a database that can have a queue.
     pub(crate) fn has_outbox_beside_queue(&self) -> bool {
