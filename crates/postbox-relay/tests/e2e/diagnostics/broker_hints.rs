@@ -80,7 +80,8 @@ fn the_hint_for_ignored_events_also_brings_those_of_another_service() {
             "{stream}[receive.billing]\nfrom = 'kafka'\ntopics = ['{topic}']\ngroup = '{topic}'\n\
              event_types = [{event_types}]\n{brokers}"
         ));
-        service.folder.start(&["run", "--migrate"])
+        // The application only waits, and exits with 0 when it is stopped.
+        crate::run::start(&service.folder, &[], "trap 'exit 0' TERM")
     };
     let count_ignored = || service.number("SELECT count(*) FROM postbox.queue_ignored");
     let count_queued = || service.number("SELECT count(*) FROM postbox.queue_event");
