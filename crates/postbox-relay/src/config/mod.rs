@@ -15,6 +15,7 @@ mod load;
 mod login;
 mod observability;
 mod overlay;
+mod queue_streams;
 mod receive;
 pub(crate) mod reference;
 mod released;

@@ -1,0 +1,121 @@
+//! Decides which streams write straight into consumers' queues, without a broker, and where those queues are.
+//!
+//! A stream does so if it has `sink = "queue"`. The stream `main` also does so without a `sink` key, so that a service needs
+//! no configuration file. Its consumers are then the subscribers, which are stored in the database.
+
+use super::database::Database;
+use super::receive::{Provenance, ReceiveSettings};
+use super::settings::Settings;
+use postbox_sinks::registry::SinkType;
+use postbox_sources::internal::queue::MAIN_STREAM;
+
+/// What it means that `main` has no `sink` key. In both cases, a relay prints the events while no consumer has subscribed.
+#[derive(PartialEq)]
+enum MissingSink {
+    /// The subscribers get the events.
+    Subscribers,
+    /// Other keys suggest that the sink was forgotten. Once a consumer subscribes, either guess could lose events, so
+    /// `QueueSink` pauses the stream and asks for the key.
+    Ambiguous,
+}
+
+impl Settings {
+    /// Whether the stream delivers into consumers' queues. Ask this instead of reading its `sink`, which may be the default.
+    pub(crate) fn fills_queues(&self, stream: &str) -> bool {
+        let has_queue_sink = self.stream.get(stream).is_some_and(|section| section.sink == SinkType::QUEUE);
+
+        has_queue_sink || (stream == MAIN_STREAM && self.feeds_subscribers())
+    }
+
+    /// Whether `main` delivers to subscribers because it has no `sink` key.
+    pub(crate) fn feeds_subscribers(&self) -> bool {
+        self.missing_sink() == Some(MissingSink::Subscribers)
+    }
+
+    /// Whether `main` has no `sink` key and must look for subscribers, either to feed them or to pause for them.
+    pub(crate) fn may_have_subscribers(&self) -> bool {
+        self.missing_sink().is_some()
+    }
+
+    /// `None` if `main` has a `sink` key, or if no consumer could subscribe to it.
+    fn missing_sink(&self) -> Option<MissingSink> {
+        let main = self.stream.get(MAIN_STREAM)?;
+        if !main.sink_is_implicit || !self.has_outbox_beside_queue() {
+            return None;
+        }
+
+        // An unused sink table is, for example, `[stream.main.kafka]` without `sink`.
+        let suggests_broker =
+            main.dead_topic.is_some() || main.registry.is_some() || main.unused_sink_table(MAIN_STREAM).is_some();
+
+        // A file that lists its consumers, or has several streams, must say with `sink = "queue"` which stream feeds them.
+        let has_consumer_table = self.receive.values().any(|consumer| consumer.provenance == Provenance::File);
+        let has_other_streams = self.stream.len() > 1;
+
+        let is_ambiguous = suggests_broker || has_consumer_table || has_other_streams;
+        Some(if is_ambiguous { MissingSink::Ambiguous } else { MissingSink::Subscribers })
+    }
+
+    /// Whether consumers can subscribe to `main`. It must read postbox's own outbox, from `[source]` rather than a named
+    /// source, and that database must be able to hold a queue.
+    pub(crate) fn has_outbox_beside_queue(&self) -> bool {
+        let database = self.source_database();
+        let reads_own_outbox = database.stream(MAIN_STREAM).is_some() && database.is_own_outbox();
+
+        // `open_queue` only checks the URL, and refuses SQLite. Tenants have URLs of their own, which are checked when
+        // each tenant's settings are asked.
+        let can_have_queue = self.tenants.is_some() || database.open_queue().is_ok();
+
+        reads_own_outbox && can_have_queue
+    }
+
+    /// Whether a relay without a file would deliver this stream to the same consumers. The routes do not matter, because the
+    /// consumers' declarations store them.
+    ///
+    /// A relay with a sink normally marks its stream in the database, and relays without a `sink` key then refuse that
+    /// stream. If this holds, it sets no mark, so that the deployment that added the file can be rolled back.
+    pub(crate) fn needs_no_file(&self, stream: &str) -> bool {
+        // Without a file, a relay knows only `[source]`, which is the database of a consumer without the key `source`.
+        let all_in_default_database = self.consumers_fed_by(stream).all(|(_, consumer)| consumer.source.is_none());
+
+        stream == MAIN_STREAM && self.fills_queues(stream) && all_in_default_database && self.has_outbox_beside_queue()
+    }
+
+    /// The queue in the stream's own database, which lists its consumers. `None` if that database cannot have one.
+    pub(crate) fn queue_beside(&self, stream: &str) -> Option<Database<'_>> {
+        let database = self.database_of(self.stream.get(stream)?);
+        // The source may be of any type here. The products without SQL are MongoDB and DynamoDB.
+        let is_possible = database.product_without_sql().is_none() && database.open_queue().is_ok();
+
+        is_possible.then(|| database.queue())
+    }
+
+    /// The queues of the configured consumers, and those in which a stream looks for more.
+    pub(crate) fn possible_queues(&self) -> Vec<Database<'_>> {
+        let filling = self.stream.keys().filter(|stream| self.fills_queues(stream));
+
+        let mut queues = self.queues();
+        queues.extend(filling.filter_map(|stream| self.queue_beside(stream)));
+        queues.sort_by_key(|queue| queue.name);
+        queues.dedup_by_key(|queue| queue.name);
+        queues
+    }
+
+    /// Adds consumers from the database or from `postbox run --consumer`, so that commands treat them like those of a file.
+    /// A consumer that is already configured keeps its settings.
+    pub(crate) fn with_consumers(&self, consumers: impl IntoIterator<Item = (String, ReceiveSettings)>) -> Settings {
+        let mut settings = self.clone();
+        for (name, consumer) in consumers {
+            settings.receive.entry(name).or_insert(consumer);
+        }
+
+        // The queue sink replaces the default, stdout, so `main` no longer prints while it has no subscriber.
+        // `sink_is_implicit` stays set, so a stream with the mark that `needs_no_file` describes is still refused.
+        if self.feeds_subscribers()
+            && let Some(main) = settings.stream.get_mut(MAIN_STREAM)
+        {
+            main.sink = SinkType::QUEUE;
+        }
+        settings
+    }
+}
