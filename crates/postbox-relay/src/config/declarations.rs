@@ -58,7 +58,7 @@ impl Settings {
         let keeps_ids = consumer.is_fed_by_streams() || broker_keeps_ids;
         let reads_id_from_custom_field = consumer.fields.event_id.is_some();
 
-        // A declaration describes only the streams of the database that stores it.
+        // A declaration lists only the streams of the database that stores it.
         let local = reaching.iter().filter(|stream| self.stream[**stream].source == consumer.source);
         let options = Options {
             streams: local.clone().map(ToString::to_string).collect(),

@@ -1,7 +1,7 @@
 //! Decides which streams write straight into consumers' queues, without a broker, and where those queues are.
 //!
-//! A stream does so if it has `sink = "queue"`. The stream `main` also does so without a `sink` key, so that a service needs
-//! no configuration file. Its consumers are then the subscribers, which are stored in the database.
+//! A stream does so if it has `sink = "queue"`. So that a service needs no configuration file, the stream `main` can also
+//! do so without a `sink` key, as `missing_sink` decides. Its consumers are then the subscribers in the database.
 
 use super::database::Database;
 use super::receive::{Provenance, ReceiveSettings};
@@ -9,13 +9,13 @@ use super::settings::Settings;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::internal::queue::MAIN_STREAM;
 
-/// What it means that `main` has no `sink` key. In both cases, a relay prints the events while no consumer has subscribed.
+/// What it means that `main` has no `sink` key. In both cases, `postbox relay` prints events until a consumer subscribes.
 #[derive(PartialEq)]
 enum MissingSink {
     /// The subscribers get the events.
     Subscribers,
     /// Other keys suggest that the sink was forgotten. Once a consumer subscribes, either guess could lose events, so
-    /// `QueueSink` pauses the stream and asks for the key.
+    /// `QueueSink` lets the events wait and asks for the key.
     Ambiguous,
 }
 
@@ -32,12 +32,12 @@ impl Settings {
         self.missing_sink() == Some(MissingSink::Subscribers)
     }
 
-    /// Whether `main` has no `sink` key and must look for subscribers, either to feed them or to pause for them.
+    /// Whether `main` has no `sink` key and must look for subscribers, either to feed them or to keep their events.
     pub(crate) fn may_have_subscribers(&self) -> bool {
         self.missing_sink().is_some()
     }
 
-    /// `None` if `main` has a `sink` key, or if no consumer could subscribe to it.
+    /// `None` if `main` is absent or has a `sink` key, or if no consumer could subscribe to it.
     fn missing_sink(&self) -> Option<MissingSink> {
         let main = self.stream.get(MAIN_STREAM)?;
         if !main.sink_is_implicit || !self.has_outbox_beside_queue() {
@@ -62,8 +62,8 @@ impl Settings {
         let database = self.source_database();
         let reads_own_outbox = database.stream(MAIN_STREAM).is_some() && database.is_own_outbox();
 
-        // `open_queue` only checks the URL, and refuses SQLite. Tenants have URLs of their own, which are checked when
-        // each tenant's settings are asked.
+        // `open_queue` only checks the URL, and refuses SQLite. With tenants, there is no single URL to check. Each
+        // tenant runs on a copy of the settings that has its URL and no `tenants`.
         let can_have_queue = self.tenants.is_some() || database.open_queue().is_ok();
 
         reads_own_outbox && can_have_queue
@@ -73,7 +73,8 @@ impl Settings {
     /// consumers' declarations store them.
     ///
     /// A relay with a sink normally marks its stream in the database, and relays without a `sink` key then refuse that
-    /// stream. If this holds, it sets no mark, so that the deployment that added the file can be rolled back.
+    /// stream, whose events they would misdirect. `streams::sink_mode` omits the mark for a stream that needs no file, so
+    /// that the deployment that added the file can be rolled back.
     pub(crate) fn needs_no_file(&self, stream: &str) -> bool {
         // Without a file, a relay knows only `[source]`, which is the database of a consumer without the key `source`.
         let all_in_default_database = self.consumers_fed_by(stream).all(|(_, consumer)| consumer.source.is_none());
@@ -103,13 +104,15 @@ impl Settings {
 
     /// Adds consumers from the database or from `postbox run --consumer`, so that commands treat them like those of a file.
     /// A consumer that is already configured keeps its settings.
+    ///
+    /// If `main` feeds subscribers, it also gets the queue sink in place of the default, stdout. The caller expects
+    /// consumers, so events must wait for the first subscriber. Printing them would count as their delivery.
     pub(crate) fn with_consumers(&self, consumers: impl IntoIterator<Item = (String, ReceiveSettings)>) -> Settings {
         let mut settings = self.clone();
         for (name, consumer) in consumers {
             settings.receive.entry(name).or_insert(consumer);
         }
 
-        // The queue sink replaces the default, stdout, so `main` no longer prints while it has no subscriber.
         // `sink_is_implicit` stays set, so a stream with the mark that `needs_no_file` describes is still refused.
         if self.feeds_subscribers()
             && let Some(main) = settings.stream.get_mut(MAIN_STREAM)
