@@ -183,7 +183,9 @@ async fn shards_of_one_process_read_each_event_once(version: PgVersion) {
     drop(group);
     let entries = reads(&db).await.entries - before.entries;
     println!("{EVENTS} events in four shards: {entries} index entries");
-    assert!(entries < 2 * EVENTS, "{entries} index entries");
+
+    // A poll during the insert may also pass once over its uncommitted rows. Separate readers would make four passes.
+    assert!(entries < 3 * EVENTS, "{entries} index entries");
 }
 
 /// A transaction that began before 40,000 events were published commits with 1,500 of its own, all with low ids.
