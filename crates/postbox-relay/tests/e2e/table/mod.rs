@@ -158,10 +158,14 @@ impl Shop {
     /// Runs a relay until it has printed `count` events.
     fn relay_once(&self, count: usize) -> Vec<Value> {
         let relay = self.folder.leading_relay();
-        let printed = messages(&relay, count);
+        let stdout = relay.stdout.clone();
+
+        messages(&relay, count);
         self.wait_for_status("pending", 0);
         relay.stop();
-        printed
+
+        // Only the whole output shows a row that should not have been sent.
+        stdout.text().lines().map(|line| line.parse().unwrap()).collect()
     }
 }
 
