@@ -1,4 +1,4 @@
-//! Plain connections for code outside the source, with the source's URL syntax, TLS defaults and error hints.
+//! Plain connections for the PostgreSQL sink, with the same URL syntax, TLS defaults and error hints as an outbox's.
 
 use super::session::{Role, Session, connect_target};
 use super::target::Target;

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio_postgres::Client;
 
-/// Kafka has its own, larger environment.
+/// The sinks that this environment supports. Kafka has its own, larger one.
 pub(crate) const SINKS: [&str; 9] =
     ["rabbitmq", "amqp", "pubsub", "sqs", "sns", "eventbridge", "nats", "redis", "postgres"];
 /// Long enough for a backlog to drain into an emulator on a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Emulators are about a hundred times slower than real servers, so they get fewer events.
+/// The AWS emulators are about a hundred times slower than real servers, so they get fewer events.
 pub(crate) fn is_emulated(sink: &str) -> bool {
     ["sqs", "sns", "eventbridge"].contains(&sink)
 }

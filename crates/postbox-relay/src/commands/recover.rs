@@ -10,9 +10,9 @@ use postbox_sources::admin::Resend;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
-For the sources `wal`, `mongodb` and `dynamodb`. Run it when a relay's error names it. The command first explains \
-which events can be
-recovered and which cannot. By default, every row that still exists is sent again, with the same event id as before.
+For the sources `wal`, `mongodb` and `dynamodb`, when a relay's error asks for `postbox recover`.
+The command first explains which events can be recovered and which cannot. By default, every row
+that still exists is sent again, with the same event id as before.
 
 Examples:
   postbox recover main

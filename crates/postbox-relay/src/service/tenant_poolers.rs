@@ -1,4 +1,5 @@
-//! Names the setting that keeps a pooler within the tenants' budget of connections.
+//! The part of `postbox check` that looks for a pooler in front of the tenants' databases. A pooler can keep connections for
+//! idle tenants beyond `tenants.connections_max`, so the finding names the pooler's setting that limits them.
 
 use super::tenants::Tenant;
 use crate::config::Settings;
@@ -6,12 +7,13 @@ use postbox_sources::admin::Finding;
 use postbox_sources::internal::tenants::PooledRole;
 use std::collections::BTreeMap;
 
-/// One finding for each server of these tenants that is a pooler. `settings` are those with `[tenants]`.
+/// One finding for each server of these tenants that is a pooler. `settings` are the process's own, not a tenant's.
 pub(crate) async fn check_tenant_poolers(settings: &Settings, tenants: &[Tenant]) -> Vec<Finding> {
-    // Tenants with one URL share one pool, which reuses its connections.
+    // Tenants with one URL share one of the pooler's pools, which reuses its connections.
     let Some(section) = settings.tenants.as_ref().filter(|_| !settings.tenants_share_url()) else { return Vec::new() };
 
     // One tenant per server is asked, because the count covers the role's connections to all databases of that server.
+    // The relays are assumed to use one role there, as the hint advises.
     let usable = tenants.iter().filter_map(|tenant| tenant.resolved.as_ref().ok());
     let servers = BTreeMap::from_iter(usable.map(|tenant| (&tenant.server, &tenant.settings)));
 

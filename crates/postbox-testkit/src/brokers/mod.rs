@@ -1,4 +1,6 @@
 //! One module per broker: its test server, and a [`Target`] on it for end-to-end tests, crash runs and benchmarks.
+//!
+//! `apicurio`, `dynamodb`, `mongodb` and `emulators` only start servers. Kafka is in [`crate::services`].
 
 pub mod apicurio;
 pub mod artemis;

@@ -86,9 +86,9 @@ async fn each_host_port_and_user_has_its_own_cached_token() {
     let login = Login::new(Method::RdsIam { region });
     for (host, port, user) in [("a", 1, "u"), ("b", 1, "u"), ("a", 2, "u"), ("a", 1, "v")] {
         let endpoint = Endpoint { host: host.into(), port, user: user.into() };
-        // The first closure stands in for a connection attempt, and returns its password. The second says that no error
-        // means a rejected password.
-        let token = login.connect(&endpoint, |token| async { Ok::<_, ()>(token) }, |()| false).await.unwrap();
+        // This stands in for a connection attempt, and returns the password that it was given.
+        let attempt = |token| async { Ok::<_, ()>(token) };
+        let token = login.connect(&endpoint, attempt, |()| false).await.unwrap();
         assert!(token.starts_with(&format!("{host}:{port}/?Action=connect&DBUser={user}&")), "{token}");
 
         // The cache calls this loader only on a miss.

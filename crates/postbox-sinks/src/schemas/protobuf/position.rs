@@ -1,4 +1,5 @@
-//! A message's position in its file, which precedes its data: a count, then an index for each level of nesting.
+//! A message's position in its file, which Confluent's wire format calls the message indexes. It precedes the data: a
+//! count, then an index for each level of nesting.
 //!
 //! A `map<..>` field declares a hidden nested message. Confluent's Java client counts only the messages in the schema's text,
 //! and a client that counts in the compiled descriptor also counts the hidden ones. `MessageIndexes` selects the method.
@@ -10,8 +11,8 @@ use prost_reflect::{FileDescriptor, MessageDescriptor};
 
 pub(super) struct Positions {
     pub(super) file: FileDescriptor,
-    /// The uncompiled file, if the schema parses as text. Only hidden messages are marked as map entries here, while `file`
-    /// also marks those that the text declares with `option map_entry`.
+    /// The uncompiled file, which tells a hidden message from one that the text declares with `option map_entry`. In `file`,
+    /// both are map entries. `None` if the schema was registered as a compiled descriptor: all messages then count.
     pub(super) parsed: Option<Box<FileDescriptorProto>>,
 }
 
