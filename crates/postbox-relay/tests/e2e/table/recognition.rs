@@ -88,7 +88,8 @@ fn the_column_named_payload_wins(shop: &Shop) {
     let output = shop.check(3, &problems);
     paste_hint(shop, &output, "aggregate_type");
 
-    // `event` is taken as the type, because another column is called `payload`. The destination is the aggregate type that the hint has set.
+    // `event` is taken as the type, because another column is called `payload`. The destination is the aggregate type
+    // that the hint has set.
     let message = &shop.relay_once(1)[0];
     assert_eq!(
         json!([message["type"], message["payload"], message["destination"]]),
@@ -101,8 +102,8 @@ fn only_new_streams_use_a_rows_own_id(shop: &Shop) {
     install(shop, columns, &format!("(public_id, payload) VALUES ('{UUID}', '1')"));
     assert_eq!(shop.relay_once(1)[0]["id"], UUID);
 
-    // postbox 0.2 stored the names of the mapped fields without a version of the mapping rules. Such a stream must keep deriving its event
-    // ids from `id`, because an upgrade must not change them.
+    // postbox 0.2 stored the names of the mapped fields without a version of the mapping rules. Such a stream must
+    // keep deriving its event ids from `id`, because an upgrade must not change them.
     let schema = if shop.is_mysql { "" } else { "postbox." };
     shop.sql(&format!("UPDATE {schema}table_lease SET mapped_fields = 'payload'"));
 
