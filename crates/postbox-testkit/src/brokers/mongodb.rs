@@ -12,7 +12,12 @@ use std::time::{Duration, Instant};
 
 pub(crate) static SHARED: Shared = Shared::new("MongoDB", start_shared);
 
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an election or a recovery may take.
+const ROLE_TIMEOUT: Duration = Duration::from_secs(120);
+
+// The fields in the reply to `hello` that give a server's role. A standalone server reports itself as the primary.
+const PRIMARY: &str = "isWritablePrimary";
+const SECONDARY: &str = "secondary";
 
 pub(super) fn program() -> Result<PathBuf> {
     Ok(programs("mongodb=8.0")?.join("mongod"))
@@ -99,23 +104,25 @@ impl Mongod {
 
     /// Waits for a primary, and returns its index.
     pub fn primary(members: &[Mongod]) -> Result<usize> {
-        let deadline = Instant::now() + ELECTION_TIMEOUT;
-        let is_primary = |member: &Mongod| {
-            // The driver would wait for a killed server until its own timeout.
-            if !member.server.running() {
-                return false;
-            }
-            let hello = member.run(doc! { "hello": 1 });
-            hello.is_ok_and(|hello| hello.get_bool("isWritablePrimary").unwrap_or(false))
-        };
+        let deadline = Instant::now() + ROLE_TIMEOUT;
 
         loop {
-            if let Some(primary) = members.iter().position(is_primary) {
+            if let Some(primary) = members.iter().position(|member| member.has_role(PRIMARY)) {
                 return Ok(primary);
             }
             ensure!(Instant::now() < deadline, "no primary was elected:\n{}", members[0].server.log_tail());
             crate::blocking_poll_pause();
         }
+    }
+
+    fn has_role(&self, role: &str) -> bool {
+        // The driver would wait for a killed server until its own timeout.
+        if !self.server.running() {
+            return false;
+        }
+
+        let hello = self.run(doc! { "hello": 1 });
+        hello.is_ok_and(|hello| hello.get_bool(role).unwrap_or(false))
     }
 
     /// Runs a command on this server's `admin` database.
@@ -128,8 +135,16 @@ impl Mongod {
         self.server.kill()
     }
 
-    /// Starts a killed server again, on the same data.
+    /// Starts a killed server again, on the same data, and waits until it has recovered. Until then, a member of a replica
+    /// set votes but acknowledges no write, so killing another member could stall the writers.
     pub fn restart(&mut self) -> Result<()> {
-        self.server.start_on(self.port)
+        self.server.start_on(self.port)?;
+
+        let deadline = Instant::now() + ROLE_TIMEOUT;
+        while !self.has_role(SECONDARY) && !self.has_role(PRIMARY) {
+            ensure!(Instant::now() < deadline, "the server has not recovered:\n{}", self.server.log_tail());
+            crate::blocking_poll_pause();
+        }
+        Ok(())
     }
 }

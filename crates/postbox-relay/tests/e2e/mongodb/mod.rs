@@ -358,13 +358,6 @@ fn the_rust_crate_writes_only_in_a_transaction_and_accepts_an_event_once() {
     }));
 }
 
-/// Whether a member of a replica set is a secondary or the primary.
-fn has_recovered(member: &Mongod) -> bool {
-    let Ok(hello) = member.run(doc! { "hello": 1 }) else { return false };
-
-    ["secondary", "isWritablePrimary"].iter().any(|role| hello.get_bool(role).unwrap_or(false))
-}
-
 #[test]
 fn elections_lose_and_reorder_nothing_full_tier() {
     let mut members = Mongod::replica_set(3, &[]).unwrap();
@@ -384,10 +377,7 @@ fn elections_lose_and_reorder_nothing_full_tier() {
             written.extend(writer.join().unwrap());
         });
         relay.stdout.wait_for(written.last().unwrap());
-
-        // A member that is still recovering votes, but acknowledges no write. The next kill could then stall the writer.
         members[primary].restart().unwrap();
-        until("the member has recovered", || has_recovered(&members[primary]));
     }
 
     let id = |line: &String| written.iter().find(|id| line.contains(*id)).expect("only written events are sent");
