@@ -165,7 +165,7 @@ impl Shop {
         relay.stop();
 
         // Only the whole output shows a row that should not have been sent.
-        stdout.text().lines().map(|line| line.parse().unwrap()).collect()
+        parse_messages(stdout.text().lines())
     }
 }
 
@@ -179,7 +179,11 @@ pub(crate) fn check(folder: &Folder, code: i32, words: &[&str]) -> String {
 
 /// Waits for `count` messages on a relay's stdout.
 pub(crate) fn messages(relay: &Running, count: usize) -> Vec<Value> {
-    relay.stdout.wait_until(|lines| lines.len() >= count).iter().map(|line| line.parse().unwrap()).collect()
+    parse_messages(relay.stdout.wait_until(|lines| lines.len() >= count))
+}
+
+fn parse_messages(lines: impl IntoIterator<Item: AsRef<str>>) -> Vec<Value> {
+    lines.into_iter().map(|line| line.as_ref().parse().unwrap()).collect()
 }
 
 /// Waits for `count` messages, and returns their names as `Shop::insert` writes them.
