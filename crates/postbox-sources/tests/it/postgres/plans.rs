@@ -163,7 +163,8 @@ async fn shards_of_one_process_read_each_event_once(version: PgVersion) {
     })
     .await;
 
-    // A shard that lags behind the others leaves the shared read, so all begin to drain at once.
+    // The lock makes polls wait for the commit. A poll during the insert would add a pass over its uncommitted rows.
+    db.sql("BEGIN; LOCK TABLE postbox.outbox").await;
     db.insert(EVENTS as u32, 100).await;
     let count_by_shard = "SELECT ARRAY(
         SELECT count(*)
@@ -171,6 +172,9 @@ async fn shards_of_one_process_read_each_event_once(version: PgVersion) {
         GROUP BY postbox.slot(aggregate_type, aggregate_id) % 4
         ORDER BY postbox.slot(aggregate_type, aggregate_id) % 4)";
     let counts = db.one::<Vec<i64>>(count_by_shard).await;
+    db.sql("COMMIT").await;
+
+    // A shard that lags behind the others leaves the shared read, so all begin to drain at once.
     let shard = async |log: PostgresLog, shard: usize| {
         let count = usize::try_from(counts[shard]).unwrap();
         assert_eq!(drain(&log, count).await.len(), count);
@@ -184,8 +188,8 @@ async fn shards_of_one_process_read_each_event_once(version: PgVersion) {
     let entries = reads(&db).await.entries - before.entries;
     println!("{EVENTS} events in four shards: {entries} index entries");
 
-    // A poll during the insert may also pass once over its uncommitted rows. Separate readers would make four passes.
-    assert!(entries < 3 * EVENTS, "{entries} index entries");
+    // Each shard that read alone would add a pass over all events.
+    assert!(entries < 2 * EVENTS, "{entries} index entries");
 }
 
 /// A transaction that began before 40,000 events were published commits with 1,500 of its own, all with low ids.
