@@ -70,6 +70,16 @@ impl Db {
         self.client().await.run(sql).await;
     }
 
+    /// Whether `SELECT .. FROM {rows}` finds a row on MySQL.
+    #[cfg(feature = "mysql")]
+    async fn has_row(&self, rows: &str) -> bool {
+        let Client::MySql(mut client) = self.client().await else { panic!("the database is not on MySQL") };
+        let query = mysql_async::prelude::Queryable::query_first(&mut client, format!("SELECT 1 FROM {rows}"));
+        let row: Option<u8> = query.await.unwrap();
+
+        row.is_some()
+    }
+
     fn table(&self, kind: TableKind, options: TableOptions) -> Table {
         Table::new(&self.location, kind, options).unwrap()
     }

@@ -113,13 +113,9 @@ async fn a_mysql_table_changed_to_myisam_at_start_keeps_its_rows_pending() {
     db.migrated(TableKind::Outbox, "outbox").await;
     db.sql("INSERT INTO outbox (payload) VALUES ('1')").await;
 
-    let has_row = |rows: &str| {
-        let sql = format!("USE {}; SELECT 1 FROM {rows}", db.location.schema);
-        !postbox_testkit::services::MariaDb::shared().run("root", &sql).unwrap().trim().is_empty()
-    };
     let waits = async |condition: &str| {
         let sessions = format!("information_schema.processlist WHERE db = database() AND {condition}");
-        until(condition, async || has_row(&sessions)).await;
+        until(condition, async || db.has_row(&sessions).await).await;
     };
 
     let mut gate = db.client().await;
@@ -128,15 +124,21 @@ async fn a_mysql_table_changed_to_myisam_at_start_keeps_its_rows_pending() {
     options.pending = Some("published_at IS NULL AND get_lock(database(), 600)".into());
     let source = super::source(&db.table(TableKind::Outbox, options), &db.config());
 
+    let is_released = std::cell::Cell::new(false);
     let alter = async {
         waits("state = 'User lock' AND info LIKE '%postbox_key%'").await;
         db.sql("ALTER TABLE outbox ENGINE = MyISAM").await;
     };
     let release = async {
         waits("state LIKE '%metadata lock'").await;
+        is_released.set(true);
         gate.run("DO release_lock(database())").await;
     };
-    let _ = tokio::join!(source.acquire(), alter, release);
+    let start = async {
+        let outcome = source.acquire().await;
+        assert!(is_released.get(), "the source did not list the rows: {outcome:?}");
+    };
+    tokio::join!(start, alter, release);
 
-    assert!(has_row("outbox WHERE published_at IS NULL"));
+    assert!(db.has_row("outbox WHERE published_at IS NULL").await);
 }
