@@ -3,7 +3,7 @@
 use crate::services::shared::{Address, Shared, keep_running};
 use crate::services::supervisor::Supervisor;
 use crate::services::{cache, free_port};
-use anyhow::{Result, anyhow, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
 use std::path::PathBuf;
@@ -104,25 +104,30 @@ impl Mongod {
 
     /// Waits for a primary, and returns its index.
     pub fn primary(members: &[Mongod]) -> Result<usize> {
+        Mongod::wait_for_role(members, &[PRIMARY]).context("no primary was elected")
+    }
+
+    /// Waits until a member has one of these roles, and returns its index.
+    fn wait_for_role(members: &[Mongod], roles: &[&str]) -> Result<usize> {
         let deadline = Instant::now() + ROLE_TIMEOUT;
 
         loop {
-            if let Some(primary) = members.iter().position(|member| member.has_role(PRIMARY)) {
-                return Ok(primary);
+            if let Some(index) = members.iter().position(|member| member.has_any_role(roles)) {
+                return Ok(index);
             }
-            ensure!(Instant::now() < deadline, "no primary was elected:\n{}", members[0].server.log_tail());
+            ensure!(Instant::now() < deadline, "no member reports any of {roles:?}:\n{}", members[0].server.log_tail());
             crate::blocking_poll_pause();
         }
     }
 
-    fn has_role(&self, role: &str) -> bool {
+    fn has_any_role(&self, roles: &[&str]) -> bool {
         // The driver would wait for a killed server until its own timeout.
         if !self.server.running() {
             return false;
         }
 
         let hello = self.run(doc! { "hello": 1 });
-        hello.is_ok_and(|hello| hello.get_bool(role).unwrap_or(false))
+        hello.is_ok_and(|hello| roles.iter().any(|role| hello.get_bool(role).unwrap_or(false)))
     }
 
     /// Runs a command on this server's `admin` database.
@@ -140,11 +145,8 @@ impl Mongod {
     pub fn restart(&mut self) -> Result<()> {
         self.server.start_on(self.port)?;
 
-        let deadline = Instant::now() + ROLE_TIMEOUT;
-        while !self.has_role(SECONDARY) && !self.has_role(PRIMARY) {
-            ensure!(Instant::now() < deadline, "the server has not recovered:\n{}", self.server.log_tail());
-            crate::blocking_poll_pause();
-        }
+        Mongod::wait_for_role(std::slice::from_ref(self), &[PRIMARY, SECONDARY])
+            .context("the server has not recovered")?;
         Ok(())
     }
 }
