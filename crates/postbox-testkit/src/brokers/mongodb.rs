@@ -44,7 +44,8 @@ fn start_shared() -> Result<Address> {
     Ok(address)
 }
 
-/// The URL of a new database on the shared replica set.
+/// The URL of a new database on the shared replica set. A test that affects the whole server, for example with `applyOps`
+/// or a failpoint, needs a [`Mongod`] of its own.
 pub fn shared_database() -> Result<String> {
     Ok(url(&SHARED.address()?.ports, &format!("test_{}", uuid::Uuid::now_v7().simple())))
 }

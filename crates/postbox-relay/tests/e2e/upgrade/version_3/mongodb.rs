@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use mongodb::bson::{self, Bson, DateTime, Document, Timestamp, doc};
 use mongodb::{Client, Database};
 use postbox::mongodb::Inbox;
-use postbox_testkit::brokers::mongodb::shared_database;
+use postbox_testkit::brokers::mongodb::{Mongod, url};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -118,8 +118,11 @@ async fn assert_inbox_remembers(database: &Database) {
 fn the_state_collection_and_the_inbox() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
 
+    // `applyOps` locks the whole server, so on the shared one it would stall the transactions of other tests.
+    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+
     for migrate in [false, true] {
-        let url = shared_database().unwrap();
+        let url = url(&[server.port], &format!("migrate_{migrate}"));
         let database = runtime.block_on(restore(&url));
         let folder = Folder::new().env("DATABASE_URL", &url);
 
