@@ -38,7 +38,7 @@ fn programs(package: &str) -> Result<PathBuf> {
 }
 
 fn start_shared() -> Result<Address> {
-    let Mongod { server, port } = Mongod::replica_set(1, &[])?.remove(0);
+    let Mongod { server, port } = Mongod::single_member(&[])?;
     let address = server.address(&[port]);
     keep_running(server);
     Ok(address)
@@ -87,6 +87,12 @@ impl Mongod {
         let mut server = Supervisor::in_folder("MongoDB", &command, Vec::new())?;
         server.start_on(port)?;
         Ok(Mongod { server, port })
+    }
+
+    /// The primary of a new replica set that has no other member.
+    pub fn single_member(arguments: &[&str]) -> Result<Mongod> {
+        let mut members = Mongod::replica_set(1, arguments)?;
+        Ok(members.remove(0))
     }
 
     /// The members of a new replica set that has a primary.

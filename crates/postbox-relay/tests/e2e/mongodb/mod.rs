@@ -272,7 +272,7 @@ fn an_authority_in_the_systems_store_is_trusted_full_tier() {
 
     let keys = ["--tlsCertificateKeyFile", pair.to_str().unwrap(), "--tlsCAFile", ca];
     let mode = ["--tlsMode", "allowTLS", "--tlsAllowConnectionsWithoutCertificates"];
-    let server = Mongod::replica_set(1, &[&keys[..], &mode].concat()).unwrap().remove(0);
+    let server = Mongod::single_member(&[&keys[..], &mode].concat()).unwrap();
 
     let folder = Folder::new().env("DATABASE_URL", &url(&[server.port], "shop?tls=true&uuidRepresentation=standard"));
     folder.run(&["migrate"]).failed_with(1, &["tlsCAFile"]);
@@ -281,7 +281,7 @@ fn an_authority_in_the_systems_store_is_trusted_full_tier() {
 
 #[test]
 fn successors_say_why_they_wait_for_a_lease_that_was_not_released_full_tier() {
-    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+    let server = Mongod::single_member(&[]).unwrap();
     let shop = Shop::at(&url(&[server.port], "shop"), "");
     shop.folder.ok(&["migrate"]);
     let first = shop.folder.leading_relay();

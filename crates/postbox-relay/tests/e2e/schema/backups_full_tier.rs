@@ -154,7 +154,7 @@ fn sqlite_needs_nothing() {
 
 #[test]
 fn mongodb_sends_its_documents_again_after_a_recovery() {
-    let servers = [(); 2].map(|()| Mongod::replica_set(1, &[]).unwrap().remove(0));
+    let servers = [(); 2].map(|()| Mongod::single_member(&[]).unwrap());
     let [old, new] = servers.each_ref().map(|server| mongodb::url(&[server.port], "shop"));
     let folder = outbox_in_use(PRINT, &old);
 

@@ -79,7 +79,7 @@ async fn text_times_are_compared_as_times() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_oplog_that_has_passed_the_migration_is_reported_full_tier() {
-    let server = Mongod::replica_set(1, &["--oplogSize", "1", "--syncdelay", "1"]).unwrap().remove(0);
+    let server = Mongod::single_member(&["--oplogSize", "1", "--syncdelay", "1"]).unwrap();
     let shop = Shop::at(url(&[server.port], "shop")).await;
     let overwrite_oplog = async {
         while !shop.admin().check().await.iter().any(|finding| finding.what.contains("no longer reaches back")) {
@@ -110,7 +110,7 @@ async fn a_new_stream_reads_every_insert_since_the_migration_in_commit_order() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_driver_that_starts_over_repeats_no_event() {
-    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+    let server = Mongod::single_member(&[]).unwrap();
     let shop = Shop::at(url(&[server.port], "shop?timeoutMS=5000&compressors=zstd")).await;
     let source = shop.acquired().await;
     shop.write("a1 a2").await;
@@ -242,7 +242,7 @@ async fn a_restore_without_the_oplog_is_a_loss() {
     let shop = Shop::new().await;
     shop.start_and_stop().await;
 
-    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+    let server = Mongod::single_member(&[]).unwrap();
     let copy = Shop::at(url(&[server.port], "shop")).await;
     let state = |shop: &Shop| shop.database.collection::<Document>("postbox_state");
     let items: Vec<Document> = state(&shop).find(doc! {}).await.unwrap().try_collect().await.unwrap();
@@ -254,7 +254,7 @@ async fn a_restore_without_the_oplog_is_a_loss() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lost_oplog_history_stops_the_stream_and_keeps_held_events_full_tier() {
-    let server = Mongod::replica_set(1, &["--oplogSize", "1", "--syncdelay", "1"]).unwrap().remove(0);
+    let server = Mongod::single_member(&["--oplogSize", "1", "--syncdelay", "1"]).unwrap();
     let shop = Shop::at(url(&[server.port], "shop")).await;
     let source = shop.acquired().await;
     shop.write("d1").await;

@@ -119,7 +119,7 @@ fn the_state_collection_and_the_inbox() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
 
     // `applyOps` locks the whole server, so on the shared one it would stall the transactions of other tests.
-    let server = Mongod::replica_set(1, &[]).unwrap().remove(0);
+    let server = Mongod::single_member(&[]).unwrap();
 
     for migrate in [false, true] {
         let url = url(&[server.port], &format!("migrate_{migrate}"));
