@@ -8,8 +8,8 @@ use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The commit of release 0.4.0.
-const RELEASE: &str = "74aaa3d";
+/// The commit of release 0.5.0.
+const RELEASE: &str = "cefd6d5";
 const TOOL: &str = "cargo-semver-checks@0.51.0";
 
 pub(crate) fn check() -> Result<()> {

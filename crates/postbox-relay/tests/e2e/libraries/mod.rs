@@ -14,7 +14,7 @@ use std::process::{Command, Stdio};
 const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients");
 
 /// The releases with libraries, and their commits.
-const RELEASES: [(&str, &str); 2] = [("0.3.0", "53b560c"), ("0.4.0", "74aaa3d")];
+const RELEASES: [(&str, &str); 3] = [("0.3.0", "53b560c"), ("0.4.0", "74aaa3d"), ("0.5.0", "cefd6d5")];
 
 /// One test for each adapter in the library's `conformance.json`, whose names have `-` for `_`.
 macro_rules! adapters {
