@@ -16,6 +16,7 @@ static SERVERS: &[&Shared] = &[
     &kafka::WITH_SASL,
     &kafka_oauth::SHARED,
     &mariadb::SHARED,
+    &mariadb::SHARED_MYSQL,
     #[cfg(feature = "brokers")]
     &crate::brokers::dynamodb::SHARED,
     #[cfg(feature = "brokers")]

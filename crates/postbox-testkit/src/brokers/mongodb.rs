@@ -7,7 +7,6 @@ use anyhow::{Context, Result, anyhow, ensure};
 use mongodb::Client;
 use mongodb::bson::{Document, doc};
 use std::path::PathBuf;
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 pub(crate) static SHARED: Shared = Shared::new("MongoDB", start_shared);
@@ -20,21 +19,12 @@ const PRIMARY: &str = "isWritablePrimary";
 const SECONDARY: &str = "secondary";
 
 pub(super) fn program() -> Result<PathBuf> {
-    Ok(programs("mongodb=8.0")?.join("mongod"))
+    Ok(cache::conda("mongodb=8.0")?.join("mongod"))
 }
 
 /// The folder of `mongodump` and `mongorestore`.
 pub fn tools() -> Result<PathBuf> {
-    programs("mongo-tools=100.13")
-}
-
-fn programs(package: &str) -> Result<PathBuf> {
-    let folder = cache::once(&package.replace('=', "-"), |folder| {
-        let mut install = Command::new("micromamba");
-        install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", package, "-p"]);
-        cache::run(install.arg(folder.join("env")), "install micromamba")
-    })?;
-    Ok(folder.join("env/bin"))
+    cache::conda("mongo-tools=100.13")
 }
 
 fn start_shared() -> Result<Address> {

@@ -84,6 +84,20 @@ pub(crate) fn run(command: &mut Command, hint: &str) -> Result<()> {
     Ok(())
 }
 
+/// Installs a package of conda-forge, such as `mongodb=8.0`, and returns the folder of its programs.
+pub(crate) fn conda(package: &str) -> Result<PathBuf> {
+    let name = package.replace('=', "-");
+    // Programs record the path of their installation, so it cannot be the folder that `once` renames.
+    let home = root()?.join(format!("{name}.env"));
+
+    once(&name, |_| {
+        let mut install = Command::new("micromamba");
+        install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", package, "-p"]);
+        run(install.arg(&home), "install micromamba")
+    })?;
+    Ok(home.join("bin"))
+}
+
 /// Runs a goal of Maven's dependency plugin on `pom`, which copies or unpacks the jars into `folder`.
 pub(crate) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
     let file = folder.join("pom.xml");

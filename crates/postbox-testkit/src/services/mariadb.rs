@@ -1,25 +1,34 @@
-//! Runs MariaDB for tests on a free port of 127.0.0.1. SQL goes through the `mariadb` command-line client.
+//! Runs MariaDB or MySQL for tests on a free port of 127.0.0.1. SQL goes through the `mariadb` command-line client.
 
-use super::shared::{Shared, keep_running};
+use super::shared::{Address, Shared, keep_running};
 use super::supervisor::{ServerSpec, Supervisor};
 use super::{cache, free_port};
 use anyhow::{Result, anyhow, ensure};
 use std::io::Write;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
+/// The oldest version of MySQL that postbox is tested on.
+pub const MYSQL_VERSION: &str = "8.4";
+
 const INSTALL_HINT: &str = "if MariaDB is not installed, run `apt-get install mariadb-server`";
 
-pub(crate) static SHARED: Shared = Shared::new("MariaDB or MySQL", || {
-    let mariadb = MariaDb::start()?;
-    let address = mariadb.server.address(&[mariadb.port]);
-    keep_running(mariadb);
-    Ok(address)
-});
+/// No test crashes a shared server, so its commits need not wait for the disk.
+const WITHOUT_FLUSHES: &[&str] = &["--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--innodb-doublewrite=0"];
 
-/// A running server with the binary log enabled, as is usual in production. Dropping it kills the server and removes
-/// its directory.
+pub(crate) static SHARED: Shared = Shared::new("MariaDB", || Ok(MariaDb::start_with(WITHOUT_FLUSHES)?.share()));
+
+pub(crate) static SHARED_MYSQL: Shared =
+    Shared::new("MySQL", || Ok(MariaDb::start_product(Some(&mysqld()?), WITHOUT_FLUSHES)?.share()));
+
+/// MySQL comes from conda-forge, because Debian does not package it.
+pub(super) fn mysqld() -> Result<PathBuf> {
+    Ok(cache::conda(&format!("mysql-server={MYSQL_VERSION}"))?.join("mysqld"))
+}
+
+/// A running MariaDB or MySQL with the binary log enabled, as is usual in production. Dropping it kills the server and
+/// removes its directory.
 pub struct MariaDb {
     server: Supervisor,
     port: u16,
@@ -39,7 +48,13 @@ impl MariaDb {
     /// # Errors
     /// Fails if the server is not installed or does not start.
     pub fn start_with(options: &[&str]) -> Result<MariaDb> {
-        let mysql = std::env::var("TEST_MYSQL").ok().map(|home| format!("{home}/bin/mysqld"));
+        let mysqld = std::env::var_os("TEST_MYSQL").map(|home| Path::new(&home).join("bin/mysqld"));
+        MariaDb::start_product(mysqld.as_deref(), options)
+    }
+
+    /// Starts this program of MySQL, or else the installed MariaDB.
+    fn start_product(mysqld: Option<&Path>, options: &[&str]) -> Result<MariaDb> {
+        let mysql = mysqld.map(|program| program.display().to_string());
         let folder = cache::server_folder()?;
         let port = free_port()?;
         let data = format!("--datadir={}", folder.join("data").display());
@@ -62,22 +77,40 @@ impl MariaDb {
         let command = [program, "--no-defaults", &data, &tmp, &port_option, &socket].into_iter().chain(rest);
         let command = command.chain(options.iter().copied()).map(ToString::to_string).collect();
 
-        let mut server = Supervisor::new(ServerSpec { name: "MariaDB".into(), command, folder, env: Vec::new() })?;
+        let name = if mysql.is_some() { "MySQL" } else { "MariaDB" };
+        let mut server = Supervisor::new(ServerSpec { name: name.into(), command, folder, env: Vec::new() })?;
         server.start(|| run(port, "root", "SELECT 1").is_ok())?;
         Ok(MariaDb { server, port })
     }
 
-    /// Returns the server that all tests of the run share. Each test should create its own database.
+    /// Returns the server of [`MariaDb::start`] that all tests of the run share. Each test should create its own database.
     ///
     /// # Panics
     /// If the server does not start.
     pub fn shared() -> &'static MariaDb {
         static ATTACHED: OnceLock<MariaDb> = OnceLock::new();
-        ATTACHED.get_or_init(|| {
-            // The server may belong to another process of the test run, so this handle is built from its address.
-            let address = SHARED.address().expect("no shared server");
-            MariaDb { server: Supervisor::attach(&address), port: address.ports[0] }
-        })
+        ATTACHED.get_or_init(|| MariaDb::attach(&SHARED))
+    }
+
+    /// Like [`MariaDb::shared`], for MySQL itself in the version [`MYSQL_VERSION`].
+    ///
+    /// # Panics
+    /// If the server does not start.
+    pub fn shared_mysql() -> &'static MariaDb {
+        static ATTACHED: OnceLock<MariaDb> = OnceLock::new();
+        ATTACHED.get_or_init(|| MariaDb::attach(&SHARED_MYSQL))
+    }
+
+    fn share(self) -> Address {
+        let address = self.server.address(&[self.port]);
+        keep_running(self);
+        address
+    }
+
+    /// The server may belong to another process of the test run, so the handle is built from its address.
+    fn attach(shared: &Shared) -> MariaDb {
+        let address = shared.address().expect("no shared server");
+        MariaDb { server: Supervisor::attach(&address), port: address.ports[0] }
     }
 
     /// Creates an empty database with a unique name, and returns the name.

@@ -25,7 +25,7 @@ pub use kafka::{Kafka, KafkaOptions};
 pub use kafka_gateway::Login;
 pub use kafka_oauth::OauthKafka;
 pub use kafka_token_endpoint::TokenEndpoint;
-pub use mariadb::MariaDb;
+pub use mariadb::{MYSQL_VERSION, MariaDb};
 pub use pgbouncer::PgBouncer;
 pub use postgres::{FILL_DISK, PgOptions, PgVersion, Postgres};
 pub use proxy::{Mode, Side, TcpProxy};
@@ -48,7 +48,8 @@ pub fn ensure_all() -> Result<()> {
     }
 
     pgbouncer::program().context("PgBouncer")?;
-    eprintln!("services: preparing Kafka jars");
+    eprintln!("services: preparing MySQL and Kafka");
+    mariadb::mysqld().context("MySQL")?;
     kafka::jars().context("Kafka")?;
     eprintln!("services: ready");
     Ok(())
