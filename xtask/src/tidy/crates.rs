@@ -21,6 +21,11 @@ const ALLOWED: &[(&str, &[&str], &[&str])] = &[
         &["postbox", "postbox-engine", "postbox-input", "postbox-sinks", "postbox-sources"],
         &["postbox-testkit"],
     ),
+    (
+        "postbox-e2e",
+        &["postbox", "postbox-engine", "postbox-relay", "postbox-sinks", "postbox-sources", "postbox-testkit"],
+        &[],
+    ),
     ("postbox-testkit", &["postbox-engine"], &[]),
     ("postbox-sim", &["postbox-engine", "postbox-sources"], &[]),
     ("xtask-harness", &["postbox", "postbox-consumer", "postbox-engine", "postbox-testkit"], &[]),

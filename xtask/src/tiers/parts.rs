@@ -10,7 +10,7 @@
 use super::steps::Step::{self, Harness, OnMysql};
 use crate::shell;
 
-const END_TO_END_TESTS: &str = "crates/postbox-relay/tests/e2e";
+const END_TO_END_TESTS: &str = "crates/postbox-e2e/tests/e2e";
 
 /// The name of the part with the tests that no other part selects.
 const REST: &str = "relay";

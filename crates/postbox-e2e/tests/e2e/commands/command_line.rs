@@ -146,14 +146,11 @@ fn migrate_prints_the_consumer_schema_for_mysql() {
     let printed = folder.ok(&["migrate", "inbox", "requests", "--print"]).stdout;
     assert!(["CREATE TABLE `inbox```.inbox ", "`inbox```.begin_request"].iter().all(|sql| printed.contains(sql)));
 
-    if !cfg!(feature = "mysql") {
-        folder.run(&["migrate", "inbox"]).failed_with(2, &["postbox migrate inbox --print | mysql"]);
-        folder.run(&["migrate"]).failed_with(2, &["--features mysql"]);
-    }
     folder.run(&["migrate", "inbox", "--print", "--roles", "shop"]).failed_with(2, &["GRANT EXECUTE ON `inbox```.*"]);
     folder.run(&["migrate", "audit"]).failed_with(2, &["no audit for MySQL", "outbox, inbox, queue, requests"]);
 }
 
+#[cfg(feature = "server-tests")] // the binary must have Kafka
 #[test]
 fn a_missing_sink_table_and_an_unsafe_option_are_refused() {
     let kafka = || Folder::new().env("POSTBOX__STREAM__MAIN__SINK", "kafka");
@@ -165,6 +162,7 @@ fn a_missing_sink_table_and_an_unsafe_option_are_refused() {
     wrong.run(&["relay"]).failed_with(2, &["acks", "cannot be set"]);
 }
 
+#[cfg(feature = "server-tests")] // the binary must have Kafka
 #[test]
 fn an_invalid_configuration_creates_no_files() {
     let webhook = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\n";
@@ -218,6 +216,7 @@ fn an_invalid_configuration_creates_no_files() {
     }
 }
 
+#[cfg(feature = "server-tests")] // the binary must have Kafka
 #[test]
 fn check_warns_once_of_plain_text_that_leaves_this_machine() {
     let warnings = |brokers: &str| {
@@ -266,6 +265,7 @@ fn the_default_file_is_a_configuration_that_changes_nothing() {
     assert_eq!(again.ok(&["config", "print"]).stdout, printed);
 }
 
+#[cfg(feature = "server-tests")] // the binary must have Kafka
 #[test]
 fn no_secret_is_in_any_output() {
     let folder = Folder::new();

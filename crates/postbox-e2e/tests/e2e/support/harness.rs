@@ -9,6 +9,9 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
+/// The binary under test, which `cargo x test` has built.
+pub(crate) const POSTBOX: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/../debug/postbox");
+
 /// The timeout of every wait. It is long enough for a busy machine, and a wait ends as soon as its condition holds.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 
@@ -46,7 +49,7 @@ impl Folder {
     }
 
     pub(crate) fn command(&self, args: &[&str]) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_postbox"));
+        let mut command = Command::new(POSTBOX);
         command.args(args).current_dir(self.path()).env_clear().envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         command
@@ -59,7 +62,7 @@ impl Folder {
 
     /// Runs a shell command, such as one from the manual, with `postbox` on the `PATH`.
     pub(crate) fn shell(&self, line: &str) -> Exited {
-        let programs = Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap().display();
+        let programs = Path::new(POSTBOX).parent().unwrap().display();
         let mut command = Command::new("sh");
         command.args(["-c", line]).current_dir(self.path()).env_clear().envs(self.environment.iter().cloned());
         command.env("PATH", format!("{programs}:{}", std::env::var("PATH").unwrap())).stdin(Stdio::null());
@@ -104,7 +107,7 @@ impl Folder {
     /// Starts `postbox relay` with a limit on its heap, stacks and other writable memory.
     pub(crate) fn relay_with_memory(&self, bytes: usize) -> Running {
         let mut command = Command::new("prlimit");
-        command.arg(format!("--data={bytes}")).args([env!("CARGO_BIN_EXE_postbox"), "relay"]);
+        command.arg(format!("--data={bytes}")).args([POSTBOX, "relay"]);
         command.current_dir(self.path()).env_clear().envs(self.environment.iter().cloned());
         Running::new(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
     }
@@ -118,7 +121,7 @@ impl Folder {
 
     /// Starts `postbox relay` on a pseudo-terminal, whose output appears in `stdout`.
     pub(crate) fn relay_on_a_terminal(&self, args: &[&str]) -> Running {
-        let relay = format!("exec {} relay {}", env!("CARGO_BIN_EXE_postbox"), args.join(" "));
+        let relay = format!("exec {} relay {}", POSTBOX, args.join(" "));
         let mut command = Command::new("script");
         command.args(["--quiet", "--return", "--flush", "--command", &relay, "/dev/null"]).current_dir(self.path());
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
@@ -148,7 +151,7 @@ impl Folder {
     pub(crate) fn in_a_namespace(&self, script: &str) -> Running {
         let mut command = Command::new("unshare");
         command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script, "sh"]);
-        command.arg(env!("CARGO_BIN_EXE_postbox")).current_dir(self.path());
+        command.arg(POSTBOX).current_dir(self.path());
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Running::new(command.spawn().unwrap())
     }

@@ -6,7 +6,7 @@
 use super::tenants::{ODD_NAME, Shops};
 use super::{Client, READ_TOKEN, TOKEN, tokens};
 use crate::commands::on_call::Receiver;
-use crate::support::harness::Running;
+use crate::support::harness::{POSTBOX, Running};
 use crate::support::outbox::Outbox;
 use std::path::Path;
 use std::process::Command;
@@ -62,7 +62,7 @@ fn the_on_call_story_in_chromium() {
     outbox.wait_for("dead", 3);
 
     let mut node = tests_of("dashboard", &relay);
-    node.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")).env("DATABASE_URL", database_url(&outbox));
+    node.env("POSTBOX", POSTBOX).env("DATABASE_URL", database_url(&outbox));
     run(node.env("RECEIVER", &receiver.url));
 
     // The script has repaired the webhook, retried the event of order 42, and discarded the one with markup.

@@ -5,7 +5,7 @@ mod subscribers;
 #[cfg(feature = "server-tests")]
 mod surroundings;
 
-use crate::support::harness::{Folder, Running};
+use crate::support::harness::{Folder, POSTBOX, Running};
 use std::os::unix::process::CommandExt;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -19,7 +19,7 @@ const WAIT: &str = "echo ready; waited=0; while [ $((waited += 1)) -le 900 ]; do
 
 /// Lets the scripts find `postbox` and the system's programs.
 fn with_programs(folder: Folder) -> Folder {
-    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap();
+    let programs = std::path::Path::new(POSTBOX).parent().unwrap();
     folder.env("PATH", &format!("{}:{}", programs.display(), std::env::var("PATH").unwrap()))
 }
 

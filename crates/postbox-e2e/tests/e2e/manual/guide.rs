@@ -1,7 +1,7 @@
 //! Runs the manual's code blocks as written.
 //! The runbook has its own tests, which first reproduce each failure.
 
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, POSTBOX, Running, until};
 use crate::support::postgres::{execute, fresh};
 use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
 use std::process::{Command, Stdio};
@@ -25,7 +25,7 @@ fn psql(folder: &Folder, url: &str, sql: &str) -> String {
 /// Runs a script whose last line starts a relay. Once the relay holds its lease, Ctrl-C must stop it cleanly.
 fn run_until_interrupted(folder: &Folder, script: &str) {
     let (setup, relay) = script.trim_end().rsplit_once('\n').unwrap_or(("", script));
-    let programs = std::path::Path::new(env!("CARGO_BIN_EXE_postbox")).parent().unwrap();
+    let programs = std::path::Path::new(POSTBOX).parent().unwrap();
     let mut shell = Command::new("sh");
     // With `exec`, the signal reaches the relay instead of the shell. `env` accepts variables at the start of the line.
     shell.args(["-ec", &format!("{setup}\nexec env {relay}")]).current_dir(folder.path());

@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-const OPENAPI: &str = include_str!("../../../dashboard/openapi.json");
+const OPENAPI: &str = include_str!("../../../../postbox-relay/dashboard/openapi.json");
 const TOKEN: &str = "token-for-changes";
 const READ_TOKEN: &str = "token-for-reading";
 

@@ -6,7 +6,7 @@
 
 use super::Project;
 use crate::examples::client::{Response, post_with};
-use crate::support::harness::{Running, until};
+use crate::support::harness::{POSTBOX, Running, until};
 use crate::support::postgres::execute;
 use crate::support::toolchains;
 use std::net::{Ipv4Addr, TcpStream};
@@ -130,7 +130,7 @@ impl Deployment<'_> {
     fn start(&self) -> Running {
         let commands = self.project.start_commands();
         // With `exec`, the test's signals reach postbox instead of the shell.
-        let line = format!("exec '{}' run --migrate -- {}", env!("CARGO_BIN_EXE_postbox"), commands.service);
+        let line = format!("exec '{}' run --migrate -- {}", POSTBOX, commands.service);
 
         let mut shell = toolchains::shell(&line);
         shell.current_dir(self.project.home.file("project")).envs(self.environment.iter().cloned());

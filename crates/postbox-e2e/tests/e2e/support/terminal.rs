@@ -1,6 +1,6 @@
 //! A reader's terminal: an empty folder and an empty database `shop`, in which the manual's commands run as printed.
 
-use crate::support::harness::{Folder, Running};
+use crate::support::harness::{Folder, POSTBOX, Running};
 use crate::support::postgres::{execute, fresh};
 use crate::support::toolchains;
 use postbox_testkit::services::{PgVersion, Postgres};
@@ -25,7 +25,7 @@ impl Terminal {
         execute(&database, &create_owner);
 
         // The binary under test is an installed one if TEST_RELAY names it.
-        let binary = std::env::var_os("TEST_RELAY").map_or(env!("CARGO_BIN_EXE_postbox").into(), PathBuf::from);
+        let binary = std::env::var_os("TEST_RELAY").map_or(POSTBOX.into(), PathBuf::from);
         std::fs::create_dir(folder.file(".bin")).unwrap();
         std::os::unix::fs::symlink(binary.canonicalize().unwrap(), folder.file(".bin/postbox")).unwrap();
 

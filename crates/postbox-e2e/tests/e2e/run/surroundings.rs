@@ -8,11 +8,9 @@
 //! exit code, so the scripts use distinctive ones. `stop()` sends SIGTERM, and asserts the exit code 0.
 
 use super::{KILLED_BY_SIGKILL, KILLED_BY_SIGTERM, WAIT, arguments, printing, start, with_programs};
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, POSTBOX, Running, until};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::{Command, Stdio};
-
-const POSTBOX: &str = env!("CARGO_BIN_EXE_postbox");
 
 /// Makes the application print the process ids of the supervisor and of the relay.
 const PRINT_PIDS: &str = "echo ids $PPID $(pgrep -P $PPID -f '^postbox.relay')";

@@ -18,6 +18,7 @@ mod queue;
 mod reports;
 mod scenarios;
 mod setups;
+#[cfg(feature = "server-tests")]
 mod worker;
 
 use crate::support::harness::{Folder, Running, until};

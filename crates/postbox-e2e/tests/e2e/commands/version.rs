@@ -16,7 +16,7 @@ fn create_sources(root: &Path) {
     let folder = root.join(CRATE);
     fs::create_dir_all(folder.join("src")).unwrap();
     fs::write(folder.join("Cargo.toml"), MANIFEST).unwrap();
-    fs::write(folder.join("build.rs"), include_str!("../../../build.rs")).unwrap();
+    fs::write(folder.join("build.rs"), include_str!("../../../../postbox-relay/build.rs")).unwrap();
     fs::write(folder.join("src/lib.rs"), "").unwrap();
 }
 

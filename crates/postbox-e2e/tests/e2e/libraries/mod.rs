@@ -3,7 +3,7 @@
 //! An adapter connects a library to one database driver or ORM. Each library has a script `tasks` that builds and tests it. A
 //! receiver is the process that moves a broker's messages into a consumer's queue.
 
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, POSTBOX, Running, until};
 use crate::support::postgres::{execute, fresh};
 use crate::support::toolchains;
 use postbox_testkit::brokers::redis::{self, Redis};
@@ -152,7 +152,7 @@ fn conforms(library: &str, arguments: &str) {
     let postgres = Postgres::start(PgVersion::installed()).unwrap();
     let pooler = PgBouncer::start(postgres.port(), "transaction").unwrap();
     let mut suite = toolchains::shell(&format!("'{CLIENTS}/conformance/run' {library} {arguments}"));
-    suite.env("POSTBOX", env!("CARGO_BIN_EXE_postbox"));
+    suite.env("POSTBOX", POSTBOX);
     suite.env("POSTGRES_URL", format!("postgres://postgres@127.0.0.1:{}", postgres.port()));
     suite.env("POOLER_URL", format!("postgres://postgres@127.0.0.1:{}", pooler.port()));
     // `--first` is the quick run, with only the first adapter. That one is for PostgreSQL in every library.
@@ -172,7 +172,7 @@ fn released_tests_pass(library: &str) {
         toolchains::run(&mut toolchains::shell(&extract));
 
         let mut test = tasks(library, &format!("released-tests '{path}' {version}"));
-        run_with_databases(library, test.env("POSTBOX", env!("CARGO_BIN_EXE_postbox")));
+        run_with_databases(library, test.env("POSTBOX", POSTBOX));
     }
 }
 
