@@ -130,7 +130,7 @@ class CompatibleQueue(Queue):
 
         outcome, delay_s = self._decide(lease, failure)
         if lease.is_guarded:
-            await self._call(wire, "CALL @end_lease(?, ?, ?, ?)", lease.id, outcome, failure.reason, delay_s)
+            await self._end_lease(wire, "CALL @end_lease(?, ?, ?, ?)", lease.id, outcome, failure.reason, delay_s)
         elif outcome == "deferred":
             await self._read_committed(wire, _DEFER[wire.dialect], lease.id, delay_s, failure.reason)
         else:

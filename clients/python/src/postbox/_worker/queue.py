@@ -134,8 +134,23 @@ class Queue:
 
     async def fail(self, wire: Wire, lease: Lease, failure: Failure) -> Verdict:
         values = [lease.id, failure.kind, failure.code, failure.number, failure.reason, failure.delay_s]
-        [[outcome, note, is_dead]] = await self._call(wire, "CALL @fail_lease(?, ?, ?, ?, ?, ?)", *values)
+        [[outcome, note, is_dead]] = await self._end_lease(wire, "CALL @fail_lease(?, ?, ?, ?, ?, ?)", *values)
         return Verdict(outcome, note, bool(is_dead))
+
+    async def _end_lease(self, wire: Wire, statement: str, *values: object) -> Rows:
+        """Before version 7 of the queue, MySQL can end a lease only in autocommit mode. MariaDB can in both modes.
+
+        After an error, the mode is not restored, so the connection must be discarded.
+        """
+        if wire.dialect != "mysql":
+            return await self._call(wire, statement, *values)
+
+        [[previous]], _ = await wire.execute("SELECT @@autocommit", ())
+        await wire.execute("SET autocommit = 1", ())
+        rows = await self._call(wire, statement, *values)
+
+        await wire.execute(f"SET autocommit = {int(previous)}", ())
+        return rows
 
     async def leave(self, wire: Wire, held: str) -> None:
         await self._call(wire, "CALL @leave_queue(?, ?, ?)", self._settings.consumer, self._worker, held)
