@@ -17,6 +17,7 @@ _LAYERS = {
     "sqlmodel",
     "django",
     "ddtrace",
+    "gevent",
     "opentelemetry",
     "sentry_sdk",
 }

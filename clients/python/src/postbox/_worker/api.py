@@ -13,6 +13,7 @@ from postbox._codec import codec_of
 from postbox._database import AsyncDatabase, Database
 from postbox._declaration import RetryPolicy
 from postbox._event import ReceivedEvent, TypedEvent, declaration_of
+from postbox._worker.greenlets import private_event_loop
 from postbox._worker.handlers import Handler, Handlers, Key
 from postbox._worker.run import Run
 from postbox._worker.settings import Settings
@@ -234,7 +235,8 @@ class Worker(_Worker[Tx, None]):
                 raise
 
     def _run_loop(self, until_empty: bool) -> None:
-        with asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:  # Windows' default cannot watch a socket
+        # Windows' default loop cannot watch a socket.
+        with private_event_loop(), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
             runner.run(self._run(until_empty))
 
 

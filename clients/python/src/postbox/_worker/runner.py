@@ -1,19 +1,19 @@
 """Runs the steps on one connection, one after another and in one context, away from their supervisor."""
 
 import asyncio
+import queue
 import threading
 from collections.abc import Coroutine
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
-from queue import SimpleQueue
 from typing import Any, TypeVar
 
 from postbox._executor import run_blocking
 
 T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
-_Steps = SimpleQueue[tuple[Step[Any], asyncio.Future[Any]] | None]
+_Steps = queue.SimpleQueue[tuple[Step[Any], asyncio.Future[Any]] | None]
 
 # A step whose socket is shut down fails by itself. Cancelling it earlier would make the driver call the server.
 _GRACE_S = 0.1
@@ -73,7 +73,7 @@ class ThreadRunner:
 
     def start(self, step: Step[T]) -> asyncio.Future[T]:
         if self._steps is None:
-            self._steps = SimpleQueue()
+            self._steps = queue.SimpleQueue()  # gevent may have replaced the class since the import
             work = partial(copy_context().run, self._work, self._steps)
             threading.Thread(target=work, name="postbox", daemon=True).start()
 
