@@ -1,8 +1,10 @@
 """Reads the error codes of all drivers, and turns postbox's own into typed errors."""
 
+import re
 from collections.abc import Iterator
 
 from postbox._errors import InvalidEvent, InvalidId, NotInstalled, PayloadTooLarge, PostboxError, SequenceConflict
+from postbox._inspection import attribute, cause_of
 
 _TYPES: dict[str, type[PostboxError]] = {
     "PB001": PayloadTooLarge,
@@ -27,6 +29,8 @@ _MYSQL_STATES = {
     1146: "42S02",
     1213: "40001",
 }
+# MySQL's protocol has two bytes for an error number.
+_MYSQL_NUMBERS = range(2**16)
 CONFLICTS = ("40001", "40P01")
 # After these errors, MySQL has rolled back by itself.
 ROLLED_BACK = (1020, 1213)
@@ -40,19 +44,21 @@ def causes(error: BaseException | None) -> Iterator[BaseException]:
     while error is not None and id(error) not in seen:
         seen.add(id(error))
         yield error
-        error = error.__cause__
+        error = cause_of(error)
 
 
 def _mysql_number(error: BaseException) -> int | None:
-    is_mysql = type(error).__module__.partition(".")[0] in ("pymysql", "MySQLdb", "asyncmy")
-    return error.args[0] if is_mysql and error.args and isinstance(error.args[0], int) else None
+    is_mysql = str(type(error).__module__).partition(".")[0] in ("pymysql", "MySQLdb", "asyncmy")
+    number = error.args[0] if is_mysql and error.args else None
+    return number if isinstance(number, int) and number in _MYSQL_NUMBERS else None
 
 
 def _own_state(error: BaseException) -> str | None:
     if number := _mysql_number(error):
         return _MYSQL_STATES.get(number)
-    state = getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-    return state if isinstance(state, str) else None
+
+    states = [attribute(error, name) for name in ["sqlstate", "pgcode"]]
+    return next((state for state in states if isinstance(state, str) and re.fullmatch("[0-9A-Z]{5}", state)), None)
 
 
 def sqlstate(error: BaseException) -> str:
@@ -115,8 +121,8 @@ def typed_error(error: Exception, part: str, checks_sequence: bool) -> PostboxEr
     return None
 
 
-def _sqlite_code(error: BaseException) -> str | None:
-    return getattr(error, "sqlite_errorname", None)
+def _sqlite_code(error: BaseException) -> object:
+    return attribute(error, "sqlite_errorname")
 
 
 def _message(error: BaseException) -> str:

@@ -11,6 +11,7 @@ from postbox._errors import PostboxError
 from postbox._event import ReceivedEvent
 from postbox._test_transaction import AnyWorker, atomic, run_handler
 from postbox._worker.api import AsyncWorker
+from postbox._worker.carrier import unwrapped
 from postbox._worker.lease import EVENT_COLUMNS, event_of
 
 # More events than this in one call probably publish each other without end.
@@ -89,7 +90,7 @@ class Relay:
                 if len(drained) == _EVENTS_MAX:
                     raise PostboxError(f"there are over {_EVENTS_MAX} events; hint: look for handlers that form a loop")
 
-                await self._deliver(event)
+                await unwrapped(self._deliver(event))
                 drained.append(event)
         return drained
 

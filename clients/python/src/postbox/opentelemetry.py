@@ -9,6 +9,7 @@ from typing import Any
 from opentelemetry import metrics, trace
 
 from postbox._event import ReceivedEvent
+from postbox._inspection import describe, is_a, printable
 from postbox._worker.api import AsyncWorker, Worker
 
 __all__ = ["instrument"]
@@ -55,6 +56,7 @@ class _Telemetry:
 
     @contextmanager
     def _measured(self, event: ReceivedEvent) -> Iterator[None]:
+        """Suppresses the error, because the SDK may fail to print it. The worker still raises it afterwards."""
         attributes = {
             "messaging.system": "postbox",
             "messaging.operation.name": "process",
@@ -72,7 +74,10 @@ class _Telemetry:
             except BaseException as error:
                 attributes["error.type"] = type(error).__qualname__
                 span.set_attribute("error.type", attributes["error.type"])
-                span.set_status(trace.StatusCode.ERROR)
-                raise
+                span.set_status(trace.StatusCode.ERROR, describe(error))
+                if not is_a(error, Exception):
+                    raise
+
+                span.record_exception(printable(error))
             finally:
                 self._duration.record(time.perf_counter() - started_at, attributes)

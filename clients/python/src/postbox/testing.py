@@ -10,9 +10,10 @@ from postbox._dialects import require_postgres
 from postbox._event import Event, ReceivedEvent, TypedEvent
 from postbox._executor import Executor, run_blocking
 from postbox._test_relay import COLUMNS, Relay
-from postbox._test_transaction import run_handler
+from postbox._test_transaction import AnyWorker, run_handler
 from postbox._transaction import AsyncTransaction, Pending, Transaction, attach, call_async
 from postbox._worker.api import AsyncWorker, Worker
+from postbox._worker.carrier import unwrapped
 from postbox._worker.lease import EVENT_COLUMNS, event_of
 
 __all__ = ["AsyncTestRelay", "TestRelay", "handle", "handle_async", "published", "published_async"]
@@ -45,14 +46,14 @@ def handle(worker: Worker[_Tx], tx: _Tx, event: Event | TypedEvent | ReceivedEve
     `tx` may be a mock. The handler's exceptions reach you. With a strict worker, `NotInTransaction` means that it has
     ended the transaction, or has swallowed an error that aborted it.
     """
-    run_blocking(run_handler(worker, tx, _received(event), worker._settings.strict))
+    run_blocking(_handle(worker, tx, event))
 
 
 def handle_async(
     worker: AsyncWorker[_Tx], tx: _Tx, event: Event | TypedEvent | ReceivedEvent
 ) -> Coroutine[Any, Any, None]:
     """`handle` for async workers."""
-    return Pending(lambda: run_handler(worker, tx, _received(event), worker._settings.strict), spoil=lambda: None)
+    return Pending(lambda: _handle(worker, tx, event), spoil=lambda: None)
 
 
 class TestRelay:
@@ -103,6 +104,10 @@ class AsyncTestRelay:
     async def advance(self, time: timedelta) -> None:
         """See `TestRelay.advance`."""
         await self._relay.advance(time)
+
+
+async def _handle(worker: AnyWorker, tx: Any, event: Event | TypedEvent | ReceivedEvent) -> None:
+    await unwrapped(run_handler(worker, tx, _received(event), worker._settings.strict))
 
 
 async def _published(db: Executor, schema: str) -> list[ReceivedEvent]:

@@ -14,7 +14,9 @@ from postbox._context import cancelled_by
 from postbox._database import Link
 from postbox._errors import TryLater
 from postbox._event import ReceivedEvent
+from postbox._inspection import printable
 from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, sqlstate
+from postbox._worker.carrier import unwrapped
 from postbox._worker.failure import Failure, Verdict, failure_of, is_fatal
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
@@ -135,16 +137,16 @@ class Attempt:
         return TimeoutError(f"the handler exceeded its timeout of {settings.timeout_s:g} s")
 
     async def _caught(self, step: Step[None]) -> BaseException | None:
-        try:
-            with cancelled_by(self._cancellation):
-                await step
-        except (Exception, asyncio.CancelledError) as error:
-            return error
-        except GeneratorExit:
-            raise
-        except BaseException as error:  # such as SystemExit
-            self._run.fail(error)
-            return error
+        with cancelled_by(self._cancellation):
+            try:
+                await unwrapped(step)
+            except (Exception, asyncio.CancelledError) as error:
+                return error
+            except GeneratorExit:
+                raise
+            except BaseException as error:  # such as SystemExit
+                self._run.fail(error)
+                return error
         return None
 
     async def _commit(self, line: Line) -> Failure | None:
@@ -174,8 +176,8 @@ class Attempt:
             self._event = event
             if self._cancellation.is_set():
                 self._warn("the event is applied, but its callbacks did not run, because an earlier one was cancelled")
-            elif failure := await self._watch(line, _called(callbacks), checks_lease=False):
-                self._warn("the event is applied, but a callback failed after the commit", failure)
+            elif (error := await self._watch(line, _called(callbacks), checks_lease=False)) is not None:
+                self._warn("the event is applied, but a callback failed after the commit", printable(error))
                 has_failed = True
 
         if has_failed:

@@ -3,9 +3,11 @@
 import traceback
 from collections import Counter
 from dataclasses import dataclass
+from datetime import timedelta
 from typing import Literal
 
 from postbox._errors import PermanentError, PostboxError, TryLater
+from postbox._inspection import attribute, describe, is_a, message_of, traceback_of
 from postbox._sqlstate import causes, mysql_number, sqlstate
 
 # The queue keeps no more of an error to which it adds a note.
@@ -55,12 +57,10 @@ class Verdict:
 
 def reason_of(error: BaseException) -> str:
     """The text that the queue stores: the message, shortened to leave room for the frames."""
-    try:
-        text = str(error) if isinstance(error, TryLater | Unhandled) else f"{type(error).__name__}: {error}"
-    except Exception:  # the error's own `__str__` has failed
-        text = type(error).__name__
+    is_later = _delay_of(error) is not None
+    text = message_of(error) if is_later or is_a(error, Unhandled) else describe(error)
 
-    frames = "" if isinstance(error, TryLater) else _storable(_frames_of(error))
+    frames = "" if is_later else _storable(_frames_of(error))
     return _storable(text)[: _REASON_CHARS_MAX - len(frames)] + frames
 
 
@@ -69,7 +69,7 @@ def _frames_of(error: BaseException) -> str:
     text = ""
     counts: Counter[str] = Counter()
 
-    for frame, number in reversed(list(traceback.walk_tb(error.__traceback__))):
+    for frame, number in reversed(list(traceback.walk_tb(traceback_of(error)))):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         counts[package] += 1
         is_wanted = package not in ("postbox", "contextlib") and counts[package] <= _FRAMES_PER_PACKAGE_MAX
@@ -91,18 +91,24 @@ def failure_of(error: BaseException, kind: Kind | None = None, has_transaction: 
         reason=reason_of(error),
         code=sqlstate(error) if has_transaction else "",
         number=mysql_number(error) if has_transaction else 0,
-        delay_s=error.delay.total_seconds() if isinstance(error, TryLater) else 0.0,
+        delay_s=(_delay_of(error) or timedelta(0)).total_seconds(),
     )
 
 
+def _delay_of(error: BaseException) -> timedelta | None:
+    """A subclass of `TryLater` that has set no delay is an ordinary failure. It would otherwise repeat for ever."""
+    delay = attribute(error, "delay") if is_a(error, TryLater) else None
+    return delay if isinstance(delay, timedelta) else None
+
+
 def _kind_of(error: BaseException, has_transaction: bool) -> Kind:
-    if isinstance(error, TryLater):
+    if _delay_of(error) is not None:
         return "later"
     if has_transaction and _is_stale(error):
         return "stale"
-    if isinstance(error, PermanentError):
+    if is_a(error, PermanentError):
         return "permanent"
-    if isinstance(error, Unhandled):
+    if is_a(error, Unhandled):
         return "unhandled"
     return "error" if has_transaction else "external"
 

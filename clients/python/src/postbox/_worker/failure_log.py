@@ -12,6 +12,7 @@ from math import inf
 from typing import NamedTuple
 
 from postbox._event import ReceivedEvent
+from postbox._inspection import printable
 
 _WINDOW_S = 60.0
 _LOGGED_MAX = 3
@@ -91,6 +92,7 @@ class FailureLog:
         values = (self._consumer, subject, message)
         record = _log.makeRecord(_log.name, level, __file__, 0, "consumer %s, %s: %s", values, None)
         if error is not None:
+            error = printable(error)
             record.exc_info = (type(error), error, error.__traceback__)
             record.exc_text = _traceback_of(error)  # what formatters print
         _log.handle(record)

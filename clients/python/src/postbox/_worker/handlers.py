@@ -11,6 +11,7 @@ from postbox._context import continuing
 from postbox._declaration import Names
 from postbox._event import ReceivedEvent, TypedEvent
 from postbox._executor import run_blocking
+from postbox._worker.carrier import Carrier, needs_carrier
 from postbox._worker.failure import Unhandled
 
 # An event type and a schema version, or `None` for the fallback.
@@ -57,6 +58,7 @@ class Handlers:
             raise TypeError("Worker cannot run an async handler; hint: use AsyncWorker")
 
     async def handle(self, tx: Any, event: ReceivedEvent) -> None:
+        """May raise the handler's error in a `Carrier`, which the caller removes outside its context managers."""
         handler = self._find(event)
         function = partial(handler.function, tx) if handler.has_transaction else handler.function
 
@@ -69,7 +71,12 @@ class Handlers:
                 call = partial(self._around, partial(middleware, tx, event), call)
 
         with continuing(event.headers):
-            await call()
+            try:
+                await call()
+            except Exception as error:
+                if needs_carrier(error):
+                    raise Carrier(error) from None
+                raise
 
     def _find(self, event: ReceivedEvent) -> Handler:
         found = self._handlers.get((event.event_type, event.schema_version))

@@ -10,6 +10,7 @@ from typing import Any
 
 from postbox import _versions
 from postbox._database import AsyncDatabase, Database
+from postbox._inspection import message_of, printable
 from postbox._worker.failure_log import FailureLog
 from postbox._worker.handlers import Handlers
 from postbox._worker.held import Held
@@ -68,12 +69,13 @@ class Run:
         """Ends the run with this error. It is logged too, because nobody may be waiting for a background worker."""
         if self.failure is None:
             self.failure = error
-            _versions.name_outdated(error)
-            log.error("the worker of %s stops: %s", self.settings.consumer, error, exc_info=error)
+            shown = printable(error)
+            _versions.name_outdated(shown)
+            log.error("the worker of %s stops: %s", self.settings.consumer, message_of(error), exc_info=shown)
             self.stop()
 
     def check_task(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()):
+        if not task.cancelled() and (error := task.exception()) is not None:
             self.fail(error)
 
     def _announce_stop(self) -> None:
