@@ -1,24 +1,30 @@
 """Runs each test with every adapter and framework that it applies to."""
 
 import json
+from typing import Any
 
 import pytest
-from harness import CLIENTS, Database, Driver
+from databases import Databases
+from harness import CLIENTS, Driver
 from queues import Queue
 
 
 def pytest_addoption(parser):
     parser.addoption("--library", required=True)
     parser.addoption("--first", action="store_true", help="only the first adapter and framework, and no slow test")
+    parser.addoption("--first-mysql", action="store_true", help="only the first adapter for MySQL, and no slow test")
     parser.addoption("--adapter", help="only this adapter, and the frameworks that use it")
 
 
+def listed_in(config: pytest.Config) -> dict[str, Any]:
+    return json.loads((CLIENTS / config.getoption("library") / "conformance.json").read_text())
+
+
 def pytest_generate_tests(metafunc):
-    option = metafunc.config.getoption
-    listed = json.loads((CLIENTS / option("library") / "conformance.json").read_text())
+    listed = listed_in(metafunc.config)
     marks = {mark.name for mark in metafunc.definition.iter_markers()}
-    limit = 1 if option("first") or "messages" in marks else None
-    if marks & set(listed.get("lacks", [])) or (option("first") and "slow" in marks):
+    limit = 1 if metafunc.config.getoption("first") or "messages" in marks else None
+    if marks & set(listed.get("lacks", [])):
         limit = 0
     if "framework" in metafunc.fixturenames:
         adapters = {adapter["name"]: adapter for adapter in listed["adapters"]}
@@ -42,8 +48,21 @@ def pytest_collection_modifyitems(config, items):
     items[:] = [item for item in items if isinstance(item.callspec.params["adapter"], dict)]
     items.sort(key=lambda item: item.callspec.params["adapter"]["name"])
 
-    if name := config.getoption("adapter"):
+    if name := chosen_adapter(config):
         items[:] = [item for item in items if item.callspec.params["adapter"]["name"] == name]
+    if config.getoption("first") or config.getoption("first_mysql"):
+        items[:] = [item for item in items if not item.get_closest_marker("slow")]
+
+
+def chosen_adapter(config: pytest.Config) -> str | None:
+    if not config.getoption("first_mysql"):
+        return config.getoption("adapter")
+    return next(adapter["name"] for adapter in listed_in(config)["adapters"] if adapter["database"] == "mysql")
+
+
+@pytest.fixture(scope="session")
+def databases(tmp_path_factory: pytest.TempPathFactory) -> Databases:
+    return Databases(tmp_path_factory)
 
 
 @pytest.fixture(scope="session")
@@ -56,13 +75,13 @@ def shared():
 
 
 @pytest.fixture
-def db(request, shared, adapter, tmp_path_factory):
+def db(request, shared, adapter, databases):
     """The adapter's database, with no effects and an empty outbox."""
     if shared.get("adapter") != adapter:
         if shared:
             shared["driver"].kill()
             shared["database"].connection.close()
-        database = Database(adapter["database"], tmp_path_factory.mktemp("database"))
+        database = databases.new(adapter["database"])
         driver = Driver(request.config.getoption("library"), adapter["name"], database)
         shared.update(adapter=adapter, database=database, driver=driver)
     shared["database"].clear()
@@ -89,8 +108,8 @@ def start(request, adapter, db):
 
 
 @pytest.fixture
-def queue(adapter, tmp_path, start):
-    queue = Queue(adapter["database"], tmp_path, start)
+def queue(adapter, databases, start):
+    queue = Queue(databases.borrow(adapter["database"]), start)
     yield queue
     if queue.relay:
         queue.relay.kill()

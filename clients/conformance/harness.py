@@ -17,6 +17,9 @@ import pymysql
 
 CLIENTS = Path(__file__).resolve().parent.parent
 DEADLINE_S = int(os.environ.get("DEADLINE_S", "120"))
+# A wait's pause doubles, so that a long wait costs little processor time.
+PAUSE_MIN_S = 0.01
+PAUSE_MAX_S = 0.1
 TEXT = "Zoë 日本語 🎉 ' \" \\ $1 ? %s :name"  # with the placeholders of all drivers
 LARGE = 2**63 - 1
 TRACE_ID = "4bf92f3577b34da6a3ce929d0e0e4736"
@@ -34,9 +37,12 @@ def unique():
 
 def until(what, holds):
     deadline = time.monotonic() + DEADLINE_S
+    pause_s = PAUSE_MIN_S
+
     while not (result := holds()):
         assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.02)
+        time.sleep(pause_s)
+        pause_s = min(pause_s * 2, PAUSE_MAX_S)
     return result
 
 
@@ -63,17 +69,34 @@ def postbox(folder, *arguments):
     return ended.stdout
 
 
+def connect_mysql(database: str | None = None) -> pymysql.Connection:
+    server = urlparse(os.environ["MYSQL_URL"])
+    return pymysql.connect(
+        host=server.hostname, port=server.port, user=server.username, database=database, autocommit=True
+    )
+
+
 class Database:
     """A new database with the table `effect`, and postbox's parts under a name that needs quoting."""
 
-    def __init__(self, kind, folder, schema=None, *, queue_version=None):
-        self.kind, self.folder, self.name = kind, folder, unique()
-        self.schema = schema or {"postgres": 'Post"box 1', "mysql": f"{self.name}-Box", "sqlite": "shop"}[kind]
-        key = self.connect()
-        self.sql(f"CREATE TABLE effect (id {key}, event_id text, detail text)")
+    def __init__(self, kind, folder, *, queue_version=None, template=None):
+        self.kind = kind
+        self.folder = folder
+        self.name = unique()
+        self.schema = {"postgres": 'Post"box 1', "mysql": f"{self.name}-Box", "sqlite": "shop"}[kind]
+
+        self.url = self.create(template)
+        self.connect()
         self.configure("")
-        parts = {"postgres": ["requests", "audit", "queue"], "mysql": ["queue"], "sqlite": []}[kind]
-        postbox(folder, "migrate", "outbox", "inbox", *([] if queue_version else parts))
+        if not template:
+            self.migrate(queue_version)
+
+    def migrate(self, queue_version: int | None) -> None:
+        key = {"postgres": "bigserial", "mysql": "bigint AUTO_INCREMENT", "sqlite": "integer"}[self.kind]
+        self.sql(f"CREATE TABLE effect (id {key} PRIMARY KEY, event_id text, detail text)")
+
+        parts = {"postgres": ["requests", "audit", "queue"], "mysql": ["queue"], "sqlite": []}[self.kind]
+        postbox(self.folder, "migrate", "outbox", "inbox", *([] if queue_version else parts))
         for version in range(queue_version or 0):
             self.install(f"queue/{version + 1:04}.sql")
 
@@ -89,26 +112,27 @@ class Database:
         client = ["mariadb", "--no-defaults", f"-h{server.hostname}", f"-P{server.port}", f"-u{server.username}"]
         subprocess.run(client, input=text, text=True, check=True)
 
-    def connect(self):
-        """Creates the database, and returns its type for an automatic key."""
+    def create(self, template: str | None) -> str:
+        """Returns the new database's URL."""
         if self.kind == "postgres":
             with psycopg.connect(os.environ["POSTGRES_URL"] + "/postgres", autocommit=True) as admin:
-                admin.execute(f"CREATE DATABASE {self.name}")
-            self.url = f"{os.environ['POSTGRES_URL']}/{self.name}"
-            self.connection = psycopg.connect(self.url, autocommit=True)
-            return "bigserial PRIMARY KEY"
+                admin.execute(f"CREATE DATABASE {self.name} TEMPLATE {template or 'template1'}")
+            return f"{os.environ['POSTGRES_URL']}/{self.name}"
+
         if self.kind == "mysql":
-            server = urlparse(os.environ["MYSQL_URL"])
-            self.url = f"{os.environ['MYSQL_URL']}/{self.name}"
-            self.connection = pymysql.connect(
-                host=server.hostname, port=server.port, user=server.username, autocommit=True
-            )
-            self.sql(f"CREATE DATABASE {self.name} CHARACTER SET utf8mb4")
-            self.connection.select_db(self.name)
-            return "bigint AUTO_INCREMENT PRIMARY KEY"
-        self.url = f"sqlite:{self.folder}/shop.db"
-        self.connection = sqlite3.connect(self.folder / "shop.db", isolation_level=None, timeout=DEADLINE_S)
-        return "integer PRIMARY KEY"
+            with connect_mysql() as admin:
+                admin.query(f"CREATE DATABASE {self.name} CHARACTER SET utf8mb4")
+            return f"{os.environ['MYSQL_URL']}/{self.name}"
+
+        return f"sqlite:{self.folder}/shop.db"
+
+    def connect(self) -> None:
+        if self.kind == "postgres":
+            self.connection = psycopg.connect(self.url, autocommit=True)
+        elif self.kind == "mysql":
+            self.connection = connect_mysql(self.name)
+        else:
+            self.connection = sqlite3.connect(self.folder / "shop.db", isolation_level=None, timeout=DEADLINE_S)
 
     def configure(self, rest):
         source = f"[source]\nurl = '{self.url}'\nschema = '{self.schema}'\n"

@@ -3,8 +3,9 @@
 import json
 import subprocess
 import uuid
+from collections.abc import Sequence
 
-from harness import Database, postbox, postbox_command, until
+from harness import postbox, postbox_command, until
 
 
 def write(name, detail):
@@ -15,8 +16,8 @@ def write(name, detail):
 class Queue:
     """The consumer `billing` in a new database. Events reach it from that database's outbox."""
 
-    def __init__(self, kind, folder, start, **options):
-        self.db = Database(kind, folder, **options)
+    def __init__(self, db, start):
+        self.db = db
         self.start = start
         self.relay = None
         self.sent = 0
@@ -28,20 +29,29 @@ class Queue:
         self.db.insert("postbox.queue_receiver", consumer="billing")
         self.db.insert("postbox.queue_consumer", consumer="billing", dead_blocks=True, **policy)
 
-    def add(self, name, *script, event_type="script"):
-        """Puts the only event of the aggregate `name` straight into the queue, and returns its id."""
-        self.added += 1
-        event_id = uuid.uuid4()
-        stored_id = event_id if self.db.kind == "postgres" else event_id.bytes
+    def add(self, name, *script, event_type="script", followed_by: Sequence[list[str]] = ()):
+        """Puts the first event of the aggregate `name` straight into the queue, and returns its id.
+
+        `followed_by` has the scripts of the aggregate's further events.
+        """
+        scripts = [script, *followed_by]
+        event_ids = [uuid.uuid4() for _ in scripts]
+        stored_ids = [event_id if self.db.kind == "postgres" else event_id.bytes for event_id in event_ids]
         [now] = self.db.column("SELECT now()" if self.db.kind == "postgres" else "SELECT utc_timestamp(6)")
 
-        lane = {"consumer": "billing", "lane": stored_id}
-        row = {"id": self.added, "event_id": stored_id, "state": "new", "is_raw": False, "received_at": now}
+        lane = {"consumer": "billing", "lane": stored_ids[0]}
+        row = {"state": "new", "is_raw": False, "received_at": now}
         row |= {"topic": "order", "aggregate_type": "order", "aggregate_id": name, "event_type": event_type}
         row |= {"schema_version": 1, "content_type": "application/json", "headers": "{}"}
-        self.db.insert("postbox.queue", **lane, **row, payload=json.dumps(script).encode())
-        self.db.insert("postbox.queue_lane", **lane, head=self.added, due_at=now)
-        return str(event_id)
+
+        head = self.added + 1
+        for stored_id, commands in zip(stored_ids, scripts, strict=True):
+            self.added += 1
+            payload = json.dumps(commands).encode()
+            self.db.insert("postbox.queue", **lane, **row, id=self.added, event_id=stored_id, payload=payload)
+
+        self.db.insert("postbox.queue_lane", **lane, head=head, due_at=now)
+        return str(event_ids[0])
 
     def written(self, name):
         return "".join(self.db.column("SELECT detail FROM effect WHERE event_id = %s ORDER BY detail", name))
@@ -57,7 +67,8 @@ class Queue:
     def open(self, attempts_max=2, lease="1h"):
         retry = f"{{ base = '1ms', pause_max = '10ms', attempts_max = {attempts_max} }}"
         consumer = f"from = 'queue'\nlease = '{lease}'\nretry = {retry}"
-        self.db.configure(f"[stream.main]\nsink = 'queue'\n[receive.billing]\n{consumer}\n")
+        source = "poll_interval = '100ms'"  # PostgreSQL's default costs a fifth of a core in a debug build
+        self.db.configure(f"{source}\n[stream.main]\nsink = 'queue'\n[receive.billing]\n{consumer}\n")
         postbox(self.db.folder, "migrate")
         self.relay = subprocess.Popen(**postbox_command(self.db.folder, "relay"))
 

@@ -3,12 +3,52 @@
 import json
 import re
 import time
+from collections.abc import Callable
+from pathlib import Path
 
 import pytest
-from harness import until
+from harness import Database, Driver, until
 from queues import Queue, write
 
 pytestmark = [pytest.mark.worker, pytest.mark.scripts]
+
+
+def check_failure_is_recorded(queue: Queue) -> None:
+    queue.register(attempts_max=2)
+    queue.add("failing", f"sql {write('failing', 'x')}", "fail")
+    for number in range(10):
+        queue.add(str(number), f"sql {write(number, 'a')}")
+
+    queue.worker()
+    assert queue.settled() == {"failing": 2}
+    assert "it failed" in queue.errors()["failing"]
+    assert queue.db.effects() == ["a"] * 10
+
+
+def test_a_failure_is_recorded_and_other_aggregates_go_on(queue: Queue) -> None:
+    check_failure_is_recorded(queue)
+
+
+def test_a_declared_consumer_gets_the_default_policy_and_a_dead_event_blocks(queue: Queue) -> None:
+    worker = queue.start(queue.db)
+    worker.ok("work", consumer="billing", concurrency=1, batch=1, declare=True)
+
+    def stored_policies() -> list[tuple[int, ...]]:
+        assert worker.process.poll() is None, "the worker has ended; hint: the driver must obey the field `declare`"
+        columns = "attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks"
+        return queue.db.sql(f"SELECT {columns} FROM postbox.queue_consumer")
+
+    # The values are those of docs/reference/limits.md and docs/consume/receive.md.
+    until("the worker has joined", lambda: stored_policies() and queue.db.sql("SELECT 1 FROM postbox.queue_worker"))
+    assert stored_policies() == [(10, 1_000, 5 * 60_000, 5_000, True)]
+
+    queue.add("order", "permanent", followed_by=[[f"sql {write('order', 'x')}"]] * 10)
+    until("the first event is dead", lambda: ("order", "dead", 1) in queue.left())
+    queue.add("other", f"sql {write('other', 'a')}")
+    until("another aggregate's event is applied", lambda: queue.written("other"))
+
+    assert queue.left() == [("order", "dead", 1)] + [("order", "waiting", 0)] * 10
+    assert queue.db.effects() == ["a"]
 
 
 def test_a_permanent_error_kills_only_its_event_and_the_worker_ends_when_nothing_is_due(queue):
@@ -51,7 +91,7 @@ def test_a_listed_type_waits_for_its_handler_and_middleware_wraps_the_others(que
 
 
 def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(adapter, tmp_path, start):
-    queue = Queue(adapter["database"], tmp_path, start, queue_version=1)
+    queue = Queue(Database(adapter["database"], tmp_path, queue_version=1), start)
     queue.register(attempts_max=2)
     queue.add("retried", f"sql {write('retried', 'a')}", "first", "fail")
     queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
@@ -68,7 +108,7 @@ def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(ada
 
 
 def test_a_worker_runs_on_the_queue_of_release_0_4(adapter, tmp_path, start):
-    queue = Queue(adapter["database"], tmp_path, start, queue_version=4)
+    queue = Queue(Database(adapter["database"], tmp_path, queue_version=4), start)
     queue.register(attempts_max=2)
     queue.add("retried", f"sql {write('retried', 'a')}", "first", "fail")
     queue.add("hopeless", f"sql {write('hopeless', 'x')}", "permanent")
@@ -78,6 +118,13 @@ def test_a_worker_runs_on_the_queue_of_release_0_4(adapter, tmp_path, start):
     worker.logs("the event is dead")
     assert worker.log.count("the event is dead") == 1
     assert (queue.left(), queue.db.effects()) == ([("hopeless", "dead", 1)], ["a"])
+
+
+def test_a_worker_runs_on_the_queue_of_release_0_5(
+    adapter: dict[str, str], tmp_path: Path, start: Callable[..., Driver]
+) -> None:
+    version = {"postgres": 8, "mysql": 6}[adapter["database"]]
+    check_failure_is_recorded(Queue(Database(adapter["database"], tmp_path, queue_version=version), start))
 
 
 @pytest.mark.postgres

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 import psycopg
 import pytest
-from harness import DEADLINE_S, TEXT, Database, b64, unique, until
+from harness import DEADLINE_S, TEXT, b64, unique, until
 
 GATE = "DO 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); END'"
 
@@ -123,8 +123,8 @@ def test_five_concurrent_requests_have_one_effect(db, port):
     five_at_once(db, port)
 
 
-def test_they_do_so_at_serializable_through_a_pooler(framework, start, tmp_path):
-    db = Database("postgres", tmp_path)
+def test_they_do_so_at_serializable_through_a_pooler(framework, start, databases):
+    db = databases.new("postgres")
     db.sql(f"ALTER DATABASE {db.name} SET default_transaction_isolation = serializable")
     five_at_once(db, start(db, pooler=True).ok("serve", framework=framework, patience_s=DEADLINE_S))
 

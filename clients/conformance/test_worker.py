@@ -109,6 +109,7 @@ def test_a_killed_worker_leaves_no_effect(queue):
     assert [one["binary"] for one in queue.applied(2)] == [b64(b"1"), b64(b"2")]
 
 
+@pytest.mark.slow
 def test_an_event_that_kills_its_worker_becomes_dead_and_its_neighbour_does_not(queue):
     queue.open(attempts_max=1, lease="1s")
     queue.send("neighbour", headers={"sql": queue.gate()})
@@ -124,7 +125,9 @@ def test_an_event_that_kills_its_worker_becomes_dead_and_its_neighbour_does_not(
     assert [(one["aggregate_id"], one["attempts"]) for one in queue.applied(1)] == [("neighbour", 0)]
 
 
-def test_a_slow_handler_delays_no_other_and_finishes_before_the_worker_stops(queue):
+# Prisma ends a transaction after 5 s by default.
+@pytest.mark.parametrize("wait_s", [0.5, pytest.param(6, marks=pytest.mark.slow)])
+def test_a_slow_handler_delays_no_other_and_finishes_before_the_worker_stops(queue, wait_s):
     queue.open()
     queue.send("slow", headers={"sql": queue.gate()})
     worker = queue.worker(concurrency=2)
@@ -133,7 +136,7 @@ def test_a_slow_handler_delays_no_other_and_finishes_before_the_worker_stops(que
     queue.applied(1)
     worker.process.send_signal(signal.SIGTERM)
     with pytest.raises(subprocess.TimeoutExpired):
-        worker.process.wait(6)  # Prisma ends a transaction after 5 s by default
+        worker.process.wait(wait_s)
     queue.release()
     assert worker.wait() in (0, 143)  # a JVM reports the signal
     assert sorted(one["aggregate_id"] for one in queue.applied(2)) == ["quick", "slow"]

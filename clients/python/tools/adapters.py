@@ -1,6 +1,7 @@
 """The conformance driver's adapters: each database library, used in its usual way.
 
-Imports are local, so that a driver loads only the library that it tests.
+Connections keep their driver's default settings, such as autocommit, unless the library's page advises others. Imports
+are local, so that a driver loads only the library that it tests.
 """
 
 import os
@@ -139,7 +140,8 @@ async def django(url: str) -> Adapter:
     engine = {"postgres": "postgresql", "mysql": "mysql", "sqlite": "sqlite3"}[parts.scheme]
     server = {"NAME": parts.path[1:], "USER": parts.username, "HOST": parts.hostname, "PORT": parts.port}
     found = {"NAME": parts.path} if parts.scheme == "sqlite" else server
-    default = {"ENGINE": f"django.db.backends.{engine}", "ATOMIC_REQUESTS": True, **found}
+    serves_requests = parts.scheme == "postgres"
+    default = {"ENGINE": f"django.db.backends.{engine}", "ATOMIC_REQUESTS": serves_requests, **found}
     settings.configure(DATABASES={"default": default}, ALLOWED_HOSTS=["127.0.0.1"], ROOT_URLCONF=__name__)
     setup()
 

@@ -112,6 +112,7 @@ class Service:
 
     def worker(self, request: Json) -> Any:
         options = {name: request.get(name, 1) for name in ["concurrency", "batch"]}
+        options["declare"] = bool(request.get("declare"))
         for name in ["timeout", "statement_timeout", "warn_after", "shutdown_timeout"]:
             if seconds := request.get(f"{name}_s"):
                 options[name] = timedelta(seconds=seconds)

@@ -1,4 +1,5 @@
 // Connects each adapter as an application would. Each loads only its own packages, so that the driver starts quickly.
+// Connections keep their driver's default settings, unless the library's page advises others.
 
 import type { Postbox, PostboxOptions, PostgresPostbox } from "postbox";
 

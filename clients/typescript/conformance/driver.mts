@@ -36,6 +36,7 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   statement_timeout_s?: number;
   warn_after_s?: number;
   shutdown_timeout_s?: number;
+  declare?: boolean;
   until_empty?: boolean;
   middleware?: boolean;
   without_transaction?: boolean;
@@ -84,6 +85,7 @@ async function work(request: Request): Promise<void> {
   const worker = createWorker(request.consumer, {
     concurrency: request.concurrency,
     batch: request.batch,
+    declare: request.declare,
     timeoutMs: toMs(request.timeout_s),
     statementTimeoutMs: toMs(request.statement_timeout_s),
     warnAfterMs: toMs(request.warn_after_s),
