@@ -10,6 +10,7 @@ import {
   PostboxError,
   SequenceConflictError,
 } from "../core/errors.js";
+import { classOf, isA, read, readText } from "../core/thrown.js";
 
 /** A part of the schema, as `postbox migrate` names it. */
 export type SchemaPart = "outbox" | "inbox" | "requests" | "audit" | "queue";
@@ -29,42 +30,47 @@ const MISSING = new Set<unknown>(["3F000", "42P01", "42883", 1049, 1146, 1305]);
 const READ_ONLY = new Set<unknown>(["25006", 1290, 1792, 1836]);
 /** Ends the walk through causes that form a cycle. */
 const CAUSES_MAX = 10;
+/** MySQL's protocol has two bytes for an error number. */
+const ERRNO_MAX = 65_535;
 /** The database's own hint for an unknown consumer names only the configuration file. */
 const SUBSCRIBE_HINT = "Without a configuration file, start the worker with `postbox run --consumer NAME -- COMMAND`.";
 
-interface Link {
-  message?: unknown;
-  code?: unknown;
-  cause?: unknown;
-  /** pg. */
-  hint?: unknown;
-  /** mysql2. */
-  sqlState?: unknown;
-  errno?: unknown;
-  /** TypeORM. */
-  driverError?: unknown;
-  /** Drizzle. */
-  params?: unknown;
-  /** Prisma. */
-  clientVersion?: unknown;
-  meta?: { driverAdapterError?: unknown; code?: unknown };
-  originalCode?: unknown;
-  originalMessage?: unknown;
-}
+/** The properties that are copied from an error and from each of its causes. */
+const PROPERTIES = [
+  "message",
+  "code",
+  "cause",
+  // pg
+  "hint",
+  // mysql2
+  "sqlState",
+  "errno",
+  // TypeORM
+  "driverError",
+  // Drizzle
+  "params",
+  // Prisma
+  "clientVersion",
+  "meta",
+  "originalCode",
+  "originalMessage",
+] as const;
+
+type Link = Record<(typeof PROPERTIES)[number], unknown>;
 
 function chainOf(error: unknown): Link[] {
   const chain: Link[] = [];
   while (typeof error === "object" && error !== null && chain.length < CAUSES_MAX) {
-    const link: Link = error;
+    const link = Object.fromEntries(PROPERTIES.map((name) => [name, read(error, name)])) as Link;
     chain.push(link);
-    error = link.cause ?? link.driverError ?? link.meta?.driverAdapterError;
+    error = link.cause ?? link.driverError ?? read(link.meta, "driverAdapterError");
   }
   return chain;
 }
 
 function statesOf(error: unknown): string[] {
   // Prisma's own codes, such as P2010, look like SQLSTATEs. Its P2034 stands for both kinds of conflict.
-  const prisma = (link: Link): unknown => (link.code === "P2034" ? "40001" : link.meta?.code);
+  const prisma = (link: Link): unknown => (link.code === "P2034" ? "40001" : read(link.meta, "code"));
   return chainOf(error)
     .map((link) => link.sqlState ?? link.originalCode ?? (link.clientVersion ? prisma(link) : link.code))
     .filter((state): state is string => typeof state === "string" && /^[\dA-Z]{5}$/.test(state));
@@ -80,8 +86,10 @@ export function conflictOf(error: unknown): string | undefined {
 }
 
 /** MySQL's error number. */
-export function errno(error: unknown): unknown {
-  return chainOf(error).find((link) => link.sqlState !== undefined)?.errno;
+export function errno(error: unknown): number | undefined {
+  const number = chainOf(error).find((link) => link.sqlState !== undefined)?.errno;
+  const isValid = typeof number === "number" && Number.isInteger(number) && number >= 0 && number <= ERRNO_MAX;
+  return isValid ? number : undefined;
 }
 
 /** Whether MySQL has rolled the whole transaction back, for a deadlock or for a row that changed since the snapshot. */
@@ -91,7 +99,7 @@ export function rollsBack(error: unknown): boolean {
 
 /** Whether the connection may return to its pool, provided that it can still roll back. */
 export function isReusableAfter(error: unknown): boolean {
-  return !(error instanceof DeadlineError || READ_ONLY.has(sqlstate(error)) || READ_ONLY.has(errno(error)));
+  return !(isA(error, DeadlineError) || READ_ONLY.has(sqlstate(error)) || READ_ONLY.has(errno(error)));
 }
 
 /** Adds only the stack's frames, because the message before them may hold a payload. */
@@ -101,13 +109,16 @@ export function describeWithStack(error: unknown): string {
 
 /** The lines of an error's stack, from the innermost. */
 export function framesOf(error: unknown): string[] {
-  const stack = error instanceof Error ? (error.stack ?? "").replace(error.message, "") : "";
-  return stack.split("\n").filter((line) => line.startsWith("    at "));
+  const stack = isA(error, Error) ? (readText(error, "stack") ?? "") : "";
+  const lines = stack.replace(readText(error, "message") ?? "", "").split("\n");
+  return lines.filter((line) => line.startsWith("    at "));
 }
 
 /** Describes an error for the queue and for logs. */
 export function describe(error: unknown): string {
-  if (error instanceof PostboxError) return error.message;
+  const ownMessage = isA(error, PostboxError) && readText(error, "message");
+  if (ownMessage) return ownMessage;
+
   const texts: string[] = [];
   for (const link of chainOf(error)) {
     // Drizzle's wrapper lists the statement's parameters, which may hold a payload.
@@ -115,13 +126,20 @@ export function describe(error: unknown): string {
     const text = [link.originalMessage, link.message, link.code].find((one) => typeof one === "string" && one !== "");
     if (typeof text === "string" && !texts.some((outer) => outer.includes(text))) texts.push(text.trim());
   }
-  const fallback = typeof error === "string" ? error : "an error without a message";
-  return texts.join(": ") || fallback;
+  return texts.join(": ") || describeWithoutMessage(error);
+}
+
+/** An object's own `toString` may throw, or print a payload. */
+function describeWithoutMessage(error: unknown): string {
+  if (typeof error === "string") return error;
+
+  const isObject = (typeof error === "object" && error !== null) || typeof error === "function";
+  return `an error without a message: ${isObject ? classOf(error) : String(error)}`;
 }
 
 /** Returns the typed error for the failure of one of postbox's statements, or else the error itself. */
 export function translate(error: unknown, part: SchemaPart): unknown {
-  if (error instanceof PostboxError) return error;
+  if (isA(error, PostboxError)) return error;
   const code = sqlstate(error);
   const chain = chainOf(error);
   const root = chain.at(-1);

@@ -3,6 +3,7 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { Deferred } from "../core/deferred.js";
 import { PostboxError } from "../core/errors.js";
+import { classOf } from "../core/thrown.js";
 import type { Lease } from "../queue/protocol.js";
 import type { Lifetime } from "../session/lifetime.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, type Session } from "../session/session.js";
@@ -190,7 +191,7 @@ export class Attempt<Tx> {
     const caution = transaction === "ended" ? "the handler ended its own transaction, so check its writes: " : "";
     const entry = {
       event: this.#event ?? this.#lease.events[0],
-      errorClass: error instanceof Error ? error.constructor.name : typeof error,
+      errorClass: classOf(error),
       message: caution + (hasErrorHook ? "see onError" : describe(error)),
       frames: hasErrorHook ? [] : framesOf(error),
       isDead,

@@ -1,6 +1,7 @@
 // Describes a lease's failure for the database, which decides the outcome, and tells which errors end the worker.
 
 import { PermanentError, PostboxError, TryLater } from "../core/errors.js";
+import { isA, read } from "../core/thrown.js";
 import type { Ending } from "../queue/protocol.js";
 import { conflictOf, describe, errno, framesOf, sqlstate } from "../sql/failure.js";
 
@@ -29,10 +30,19 @@ export function endingOf(failure: Failure): Ending {
   return {
     kind,
     code: conflictOf(cause) ?? sqlstate(cause) ?? "",
-    number: Number(errno(cause)) || 0,
+    number: errno(cause) ?? 0,
     reason: reasonOf(error, kind),
-    delayMs: error instanceof TryLater ? Math.min(error.delayMs, DELAY_MS_MAX) : 0,
+    delayMs: delayOf(error) ?? 0,
   };
+}
+
+/** A `TryLater` without a valid delay is an ordinary failure. It would otherwise repeat for ever. */
+function delayOf(error: unknown): number | undefined {
+  const delayMs = isA(error, TryLater) ? read(error, "delayMs") : undefined;
+
+  // The constructor also accepts a number in a string, such as the header Retry-After.
+  const isNumeric = typeof delayMs === "number" || typeof delayMs === "string" || delayMs === null;
+  return isNumeric && Number(delayMs) >= 0 ? Math.min(Number(delayMs), DELAY_MS_MAX) : undefined;
 }
 
 /** The text that the queue stores: the message, shortened to leave room for the innermost frames. */
@@ -50,16 +60,16 @@ function reasonOf(error: unknown, kind: Ending["kind"]): string {
 function kindOf({ error, transaction }: Failure): Ending["kind"] {
   if (transaction === "not begun") return "not_begun";
   if (transaction === "ended") return "ended";
-  if (error instanceof TryLater) return "later";
-  if (error instanceof PermanentError) return "permanent";
-  if (error instanceof UnhandledError) return "unhandled";
+  if (delayOf(error) !== undefined) return "later";
+  if (isA(error, PermanentError)) return "permanent";
+  if (isA(error, UnhandledError)) return "unhandled";
   if (transaction === "none") return "external";
   return isOptimisticLock(error) ? "stale" : "error";
 }
 
 /** Only TypeORM has such an error. */
 function isOptimisticLock(error: unknown): boolean {
-  return error instanceof Error && error.name === "OptimisticLockVersionMismatchError";
+  return isA(error, Error) && read(error, "name") === "OptimisticLockVersionMismatchError";
 }
 
 /**

@@ -2,6 +2,7 @@
 
 import type { Attributes, Histogram, MeterProvider } from "@opentelemetry/api";
 import { cancellationSignal, otel, remoteContext } from "../core/context.js";
+import { classOf, isA, readText } from "../core/thrown.js";
 import type { Middleware } from "./middleware.js";
 
 /** The conventions' buckets, in seconds. An SDK's defaults are made for milliseconds. */
@@ -44,7 +45,8 @@ export function telemetry(consumer: string): Middleware<unknown> | undefined {
     try {
       await untilCancelled(api.context.with(api.trace.setSpan(parent, span), next));
     } catch (error) {
-      attributes = { ...common, "error.type": error instanceof Error ? error.name : "_OTHER" };
+      const type = isA(error, Error) ? (readText(error, "name") ?? classOf(error)) : "_OTHER";
+      attributes = { ...common, "error.type": type };
       span.setAttributes(attributes);
       span.setStatus({ code: api.SpanStatusCode.ERROR });
       throw error;
