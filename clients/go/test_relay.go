@@ -68,11 +68,11 @@ func (r *TestRelay[Tx]) Drain(ctx context.Context) ([]*Message, error) {
 	var drained []*Message
 
 	// Each call starts over, because transactions need not commit in the order of their ids.
-	for afterID := r.startID; ; afterID = r.lastID {
-		if err := r.read(ctx, afterID); err != nil {
-			return drained, err
-		}
+	if err := r.read(ctx, r.startID); err != nil {
+		return nil, err
+	}
 
+	for {
 		next := slices.IndexFunc(r.pending, func(event *pendingEvent) bool { return event.dueAt <= r.clock })
 		if next < 0 {
 			return drained, nil
@@ -89,7 +89,18 @@ func (r *TestRelay[Tx]) Drain(ctx context.Context) ([]*Message, error) {
 
 		r.pending = slices.Delete(r.pending, next, next+1)
 		drained = append(drained, &event.message)
+
+		// Only a handler can have published more, and each read scans the outbox.
+		if slices.ContainsFunc(r.workers, func(w *Worker[Tx]) bool { return w.takesType(event.message.Type) }) {
+			if err := r.read(ctx, r.lastID); err != nil {
+				return drained, err
+			}
+		}
 	}
+}
+
+func (w *Worker[Tx]) takesType(eventType string) bool {
+	return w.fallback.isSet() || w.handlesType(eventType)
 }
 
 // Advance moves the relay's clock, so that the next [TestRelay.Drain] also runs the events whose delay has passed. The
@@ -144,7 +155,7 @@ func (r *TestRelay[Tx]) relay(ctx context.Context, event *pendingEvent) error {
 		switch {
 		case worker.isExternal(&message):
 			err = worker.deliverExternal(ctx, &message)
-		case worker.fallback.isSet() || worker.handlesType(message.Type):
+		case worker.takesType(message.Type):
 			err = r.transact(ctx, func(tx Tx) error { return worker.deliverAtomically(ctx, tx, &message) })
 		}
 		if err != nil {
