@@ -3,9 +3,10 @@ package postbox
 import (
 	"errors"
 	"fmt"
-	"reflect"
 	"slices"
 	"strings"
+
+	"postbox/internal/inspect"
 )
 
 // The kinds of [Error]. Test for them with [errors.Is].
@@ -92,53 +93,18 @@ func notInstalled(err error, state, part string) error {
 	return &Error{Kind: ErrNotInstalled, SQLState: state, Hint: "run `" + command + "`", Err: err}
 }
 
-// serverCode returns the SQLSTATE in err's tree, and MySQL's error number. Both are zero if there is none.
-func serverCode(err error) (state string, number uint64) {
-	if err == nil {
-		return "", 0
-	}
-	value := reflect.Indirect(reflect.ValueOf(err))
-	if !value.IsValid() {
-		return "", 0
-	}
-	// The MySQL driver's error has only fields. Importing it would make every user depend on that driver.
-	if value.Kind() == reflect.Struct && value.Type().Name() == "MySQLError" {
-		code, n := value.FieldByName("SQLState"), value.FieldByName("Number")
-		if code.IsValid() && n.CanUint() {
-			bytes, _ := code.Interface().([5]byte)
-			return string(bytes[:]), n.Uint()
-		}
-	}
-	switch err := err.(type) {
-	case interface{ SQLState() string }:
-		return err.SQLState(), 0
-	case interface{ Unwrap() error }:
-		return serverCode(err.Unwrap())
-	case interface{ Unwrap() []error }:
-		for _, cause := range err.Unwrap() {
-			if state, number := serverCode(cause); state != "" {
-				return state, number
-			}
-		}
-	}
-	return "", 0
-}
-
 func hasState(err error, states ...string) bool {
-	state, _ := serverCode(err)
+	state, _ := inspect.ServerCode(err)
 	return slices.Contains(states, state)
 }
 
 func hasMySQLNumber(err error, numbers ...uint64) bool {
-	_, number := serverCode(err)
+	_, number := inspect.ServerCode(err)
 	return slices.Contains(numbers, number)
 }
 
 // isConflict reports whether the database ended the transaction for a serialization failure or a deadlock.
-func isConflict(err error) bool { return hasState(err, "40001", "40P01") || rollsBack(err) }
-
-// rollsBack reports whether MySQL has rolled the whole transaction back with this error.
-func rollsBack(err error) bool { return hasMySQLNumber(err, 1213, 1020) }
+func isConflict(err error) bool { return hasState(err, "40001", "40P01") || inspect.IsRolledBack(err) }
 
 // isReadOnly reports whether the server takes no writes, as after a switchover.
 func isReadOnly(err error) bool {

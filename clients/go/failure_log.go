@@ -13,6 +13,8 @@ import (
 	"regexp"
 	"sync"
 	"time"
+
+	"postbox/internal/inspect"
 )
 
 const (
@@ -132,5 +134,4 @@ func (l *failureLog) write(ctx context.Context, isDead bool, message string, fie
 	l.logger().ErrorContext(ctx, "postbox: "+message+hint, fields...)
 }
 
-// shortened formats twice, because an error with a Format method may ignore the precision.
-func shortened(value any) string { return fmt.Sprintf("%.1000s", fmt.Sprint(value)) }
+func shortened(value any) string { return fmt.Sprintf("%.1000s", inspect.Text(value)) }

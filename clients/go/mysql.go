@@ -9,6 +9,7 @@ import (
 	"unicode/utf8"
 
 	"postbox/internal/adapter"
+	"postbox/internal/inspect"
 )
 
 const (
@@ -125,7 +126,7 @@ func (m mysql) acceptNewer(ctx context.Context, q adapter.Querier, at position) 
 }
 
 func (mysql) explain(err error, part string) error {
-	switch state, number := serverCode(err); number {
+	switch state, number := inspect.ServerCode(err); number {
 	case 1049, 1054, 1146, 1305: // no such database, column, table or routine
 		return notInstalled(err, state, part)
 	default:

@@ -10,6 +10,8 @@ import (
 	"regexp"
 	"strings"
 	"time"
+
+	"postbox/internal/inspect"
 )
 
 // failureKind is an argument of the SQL procedure fail_lease, whose comment explains each value.
@@ -72,7 +74,7 @@ func withStack(cause error) string {
 	if panicked, ok := cause.(*panicError); ok {
 		return panicked.Error() + "\n" + panicked.stack
 	}
-	return fmt.Sprintf("%+v", cause) // the plus sign makes an error that has a stack print it
+	return inspect.Details(cause)
 }
 
 type unhandledError route
@@ -88,19 +90,30 @@ type ending struct {
 	kind  failureKind
 	delay time.Duration
 	cause error
+	// rollback is the number of the error with which MySQL rolled the transaction back, if cause does not show that.
+	rollback uint64
+}
+
+// code returns the SQLSTATE and MySQL's error number, with which the database chooses the outcome.
+func (e *ending) code() (state string, number uint64) {
+	if e.rollback != 0 && e.kind != kindLater { // a conflict would shorten the handler's own delay
+		return "", e.rollback
+	}
+	return inspect.ServerCode(e.cause)
 }
 
 // endingOf classifies a failure after which the transaction is not known to have ended early.
 func endingOf(cause error) *ending {
-	var later *LaterError
+	later, _ := inspect.As[*LaterError](cause)
+	_, isPermanent := inspect.As[*PermanentError](cause)
 	_, isUnhandled := cause.(unhandledError)
 
 	switch {
-	case errors.As(cause, &later) && later != nil:
+	case later != nil:
 		return &ending{kind: kindLater, delay: later.Delay, cause: cause}
 	case cause == errShutdown:
 		return &ending{kind: kindLater, cause: cause}
-	case errors.As(cause, new(*PermanentError)):
+	case isPermanent:
 		return &ending{kind: kindPermanent, cause: cause}
 	case isUnhandled:
 		return &ending{kind: kindUnhandled, cause: cause}
@@ -111,7 +124,7 @@ func endingOf(cause error) *ending {
 
 // reason is the text that the queue stores: the message, shortened to leave room for the innermost frames.
 func (e *ending) reason() string {
-	message := fmt.Sprint(e.cause) // survives a nil pointer in an error
+	message := inspect.Text(e.cause)
 	stack := strings.TrimPrefix(withStack(e.cause), message)
 
 	frames := ""

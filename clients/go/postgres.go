@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 
 	"postbox/internal/adapter"
+	"postbox/internal/inspect"
 )
 
 type postgres struct {
@@ -60,7 +61,7 @@ func (p *postgres) publish(ctx context.Context, q adapter.Querier, rows []outbox
 	}
 	_, err := q.Exec(ctx, s)
 	// The outbox has no unique key that an event can violate, so only the check of aggregate_seq raises this code.
-	if state, _ := serverCode(err); state == "23505" {
+	if state, _ := inspect.ServerCode(err); state == "23505" {
 		return &Error{Kind: ErrSequenceConflict, SQLState: state, Hint: sequenceHint, Err: err}
 	}
 	return err
@@ -103,7 +104,7 @@ func (p *postgres) acceptNewer(ctx context.Context, q adapter.Querier, at positi
 }
 
 func (p *postgres) explain(err error, part string) error {
-	switch state, _ := serverCode(err); state {
+	switch state, _ := inspect.ServerCode(err); state {
 	case "3F000", "42P01", "42883": // no such schema, table or function
 		return notInstalled(err, state, part)
 	default:

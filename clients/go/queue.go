@@ -12,6 +12,7 @@ import (
 	"time"
 
 	"postbox/internal/adapter"
+	"postbox/internal/inspect"
 )
 
 // seizingMax is the time that fail_lease may need to terminate a session that still holds the lease.
@@ -89,7 +90,7 @@ func (r *run[Tx]) failLease(l *lease, e *ending) (result verdict, err error) {
 	var state string
 	var number uint64
 	if !l.isExternal {
-		state, number = serverCode(e.cause)
+		state, number = e.code()
 	}
 
 	timeout := max(r.statementTimeout, r.statementTimeout+seizingMax) // the sum can overflow
@@ -162,7 +163,7 @@ func isFatal(err error) bool {
 	}
 
 	// Class 42 is a missing object or privilege, and 3F000 a missing schema.
-	state, _ := serverCode(err)
+	state, _ := inspect.ServerCode(err)
 	return strings.HasPrefix(state, "42") ||
 		hasState(err, "3F000", "PB010", "PB011", "PB012") ||
 		errors.Is(err, errors.ErrUnsupported) ||

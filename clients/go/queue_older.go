@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"postbox/internal/adapter"
+	"postbox/internal/inspect"
 )
 
 const (
@@ -128,10 +129,12 @@ func (r *run[Tx]) endOlderLease(ctx context.Context, conn adapter.Session, l *le
 
 // outcomeOf decides as the SQL procedure fail_lease does.
 func outcomeOf(e *ending) (string, time.Duration) {
+	state, number := e.code()
+
 	switch {
-	case e.kind == kindEnded || hasState(e.cause, "PB014"):
+	case e.kind == kindEnded || state == "PB014":
 		return outcomeEnded, 0
-	case e.kind == kindNotBegun || isConflict(e.cause):
+	case e.kind == kindNotBegun || isConflict(e.cause) || inspect.IsRollbackConflict(number):
 		return outcomeDeferred, conflictDelay
 	case e.kind == kindLater:
 		return outcomeDeferred, min(max(e.delay, 0), delayMax)

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"postbox/internal/adapter"
+	"postbox/internal/inspect"
 )
 
 // cancelledProbeMax is short, because the probe could wait behind a statement of the cancelled handler.
@@ -151,7 +152,19 @@ func (a *attempt[Tx]) commit() *ending {
 		closing = a.queue.finishLease(a.lease.id)
 	}
 
+	lastErrors, err := a.lastErrors(ctx)
+	if err != nil {
+		return endingOf(fmt.Errorf("cannot commit: %w", err))
+	}
+
 	isIntact, err := a.conn.Commit(ctx, closing...)
+	if hasState(err, "PB014") {
+		if number := a.rollbackAmong(ctx, lastErrors); number != 0 {
+			a.rollBack()
+			return &ending{kind: kindError, cause: ignoredRollback(number), rollback: number}
+		}
+	}
+
 	switch {
 	case hasState(err, "25P02"):
 		return a.undo(errAborted)
@@ -172,27 +185,36 @@ func (a *attempt[Tx]) commit() *ending {
 }
 
 func (a *attempt[Tx]) undo(failure error) *ending {
-	ending, isIntact := a.probe(failure, a.statementTimeout)
-	if isIntact && !isReadOnly(failure) {
+	ending, isSound := a.probe(failure, a.statementTimeout)
+	if isSound && !isReadOnly(failure) {
 		a.rollBack()
 	}
 	return ending
 }
 
 // probe looks for the savepoint, which exists only in the worker's transaction, and works even if that is aborted.
-func (a *attempt[Tx]) probe(failure error, timeout time.Duration) (result *ending, isIntact bool) {
-	if !a.lease.isGuarded() || rollsBack(failure) {
+// isSound means that a rollback makes the connection reusable.
+func (a *attempt[Tx]) probe(failure error, timeout time.Duration) (result *ending, isSound bool) {
+	if !a.lease.isGuarded() || inspect.IsRolledBack(failure) {
 		return endingOf(failure), true
 	}
 
 	ctx, cancel := context.WithTimeout(a.ctx, timeout)
 	defer cancel()
 
+	result = endingOf(failure)
+	lastErrors, showErr := a.lastErrors(ctx)
+
 	_, err := a.conn.Exec(ctx, statement("ROLLBACK TO SAVEPOINT postbox_handler"))
-	if hasState(err, "3B001", "25P01") || hasMySQLNumber(err, 1305) {
+	if !hasState(err, "3B001", "25P01") && !hasMySQLNumber(err, 1305) {
+		return result, err == nil && showErr == nil
+	}
+
+	result.rollback = a.rollbackAmong(ctx, lastErrors)
+	if result.rollback == 0 {
 		return &ending{kind: kindEnded, cause: failure}, false
 	}
-	return endingOf(failure), err == nil
+	return result, true
 }
 
 func (a *attempt[Tx]) rollBack() {

@@ -4,9 +4,10 @@ package postbox
 
 import (
 	"context"
-	"fmt"
 	"runtime/debug"
 	"time"
+
+	"postbox/internal/inspect"
 )
 
 type handlerResult struct {
@@ -38,6 +39,10 @@ func (a *attempt[Tx]) callInTransaction() handlerResult {
 		result.cancel = cancel
 	} else if refusal := scope.Close(); refusal != nil && !isConflict(err) {
 		result.err = refusal
+	}
+
+	if !isRunning && inspect.IsRolledBack(result.misuse) {
+		result.err = result.misuse // the handler's error may have lost this cause
 	}
 	return result
 }
@@ -95,7 +100,7 @@ func (a *attempt[Tx]) callHandlers(ctx context.Context, handler messageFunc, ret
 	var err error
 	defer func() {
 		if value := recover(); value != nil {
-			err = &panicError{text: fmt.Sprint(value), stack: string(debug.Stack())}
+			err = &panicError{text: inspect.Text(value), stack: string(debug.Stack())}
 		}
 		returned <- err
 	}()

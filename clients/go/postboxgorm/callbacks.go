@@ -76,6 +76,13 @@ func (d driver) registerCallbacks() error {
 		callbacks.Query().Before("gorm:query").Register(callbackName, d.checkSQL),
 		callbacks.Row().Before("gorm:row").Register(callbackName, d.checkSQL),
 		callbacks.Raw().Before("gorm:raw").Register(callbackName, d.checkSQL),
+
+		callbacks.Create().After("gorm:create").Register(rollbackCallbackName, noticeRollback),
+		callbacks.Update().After("gorm:update").Register(rollbackCallbackName, noticeRollback),
+		callbacks.Delete().After("gorm:delete").Register(rollbackCallbackName, noticeRollback),
+		callbacks.Query().After("gorm:query").Register(rollbackCallbackName, noticeRollback),
+		callbacks.Row().After("gorm:row").Register(rollbackCallbackName, noticeRollback),
+		callbacks.Raw().After("gorm:raw").Register(rollbackCallbackName, noticeRollback),
 	)
 }
 

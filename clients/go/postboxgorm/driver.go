@@ -20,7 +20,8 @@ import (
 // In a handler's transaction, Begin and Transaction make savepoints, so helpers that manage their own transaction work
 // unchanged. Only postbox can commit the outermost transaction.
 //
-// Driver adds callbacks to db, which notice a handler's write through it. Call it before other goroutines use db.
+// Driver adds callbacks to db, which notice a handler's write through it, and MySQL's deadlocks. Call it before other
+// goroutines use db.
 func Driver(db *gorm.DB) (postbox.Driver[*gorm.DB], error) {
 	pool, err := db.DB()
 	if err != nil {

@@ -16,6 +16,7 @@ import (
 	"go.opentelemetry.io/otel/trace"
 
 	"postbox"
+	"postbox/internal/inspect"
 )
 
 const scope = "postbox"
@@ -126,7 +127,7 @@ func (i instruments) end(ctx context.Context, elapsed time.Duration, err error) 
 		errorType := attribute.String("error.type", fmt.Sprintf("%T", err))
 		attributes = append(attributes, errorType)
 		span.SetAttributes(errorType)
-		span.SetStatus(codes.Error, fmt.Sprint(err))
+		span.SetStatus(codes.Error, inspect.Text(err))
 	}
 	i.duration.Record(context.WithoutCancel(ctx), elapsed.Seconds(), metric.WithAttributes(attributes...))
 }

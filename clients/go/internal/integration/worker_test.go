@@ -100,3 +100,40 @@ func TestADeathIsLoggedAndItsFrameIsStored(t *testing.T) {
 	Contains(t, log.String(), "event_type=a aggregate=order/a attempt=1")
 	Contains(t, strings.Split(reason, "\n")[2], "worker_test.go:")
 }
+
+func TestAnErrorWhoseMethodsFailOnlyFailsItsEvent(t *testing.T) {
+	pool, _ := Connect(t, nil)
+
+	for _, broken := range BrokenErrors() {
+		t.Run(broken.Name, func(t *testing.T) {
+			pb, log := Logged(postboxpgx.Driver(pool), false)
+			worker := pb.NewWorker(Enqueue(t, pool, "returns", "panics", "calls"), nil)
+			worker.HandleType("returns", 1, func(context.Context, pgx.Tx, *postbox.Message) error { return broken.Err })
+			worker.HandleType("panics", 1, func(context.Context, pgx.Tx, *postbox.Message) error { panic(broken.Err) })
+			worker.HandleOtherWithoutTransaction(func(context.Context, *postbox.Message) error { return broken.Err })
+			Check(worker.RunUntilEmpty(t.Context()))
+
+			var failed int
+			Check(pool.QueryRow(t.Context(), `
+				SELECT count(*)
+				FROM postbox.queue_event
+				WHERE consumer = $1 AND attempts = 1 AND strpos(error, $2) > 0`,
+				worker.Consumer(), broken.Text).Scan(&failed))
+			Equal(t, failed, 3)
+			Equal(t, strings.Count(log.String(), broken.Text), 3)
+		})
+	}
+}
+
+// postponed is a LaterError only by its method As.
+type postponed struct{ error }
+
+func (postponed) As(target any) bool { return errors.As(postbox.Later(time.Hour, nil), target) }
+
+func TestAnErrorsOwnAsMethodCounts(t *testing.T) {
+	pool, _ := Connect(t, nil)
+	reason := Apply(t, postboxpgx.Driver(pool), func(context.Context, pgx.Tx) error {
+		return postponed{errors.New("closed today")}
+	})
+	Equal(t, reason, "retry: closed today")
+}

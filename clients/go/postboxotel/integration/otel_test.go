@@ -72,6 +72,22 @@ func checkTelemetry(t *testing.T, eventType string) {
 	Equal(t, counts["error.type=*postbox.PermanentError,"+common], 1)
 }
 
+func TestAnErrorWhoseMethodsFailGetsASpan(t *testing.T) {
+	pool, pb := Connect(t, nil)
+	tx := Begin(t, pool)
+
+	for _, broken := range BrokenErrors() {
+		spans := tracetest.NewSpanRecorder()
+		tracers := sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))
+		worker := pb.NewWorker("billing", nil)
+		Check(postboxotel.Instrument(worker, postboxotel.WithTracerProvider(tracers)))
+		worker.HandleOther(func(context.Context, pgx.Tx, *postbox.Message) error { return broken.Err })
+
+		Equal(t, worker.Deliver(t.Context(), tx, Marked()) != nil, true)
+		Contains(t, spans.Ended()[0].Status().Description, broken.Text)
+	}
+}
+
 func TestATraceContinuesWithAndWithoutOpenTelemetry(t *testing.T) {
 	const traceID = "4bf92f3577b34da6a3ce929d0e0e4736"
 	headers := map[string]string{"traceparent": "00-" + traceID + "-00f067aa0ba902b7-01", "tracestate": "a=1"}
