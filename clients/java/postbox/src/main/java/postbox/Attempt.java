@@ -8,6 +8,7 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
+import postbox.internal.Throwables;
 
 /**
  * One lease's handlers, and their transaction if they have one. It runs on a thread that its {@link Slot} can abandon
@@ -133,7 +134,7 @@ final class Attempt {
         if (!isCancelled && Failures.isFatal(failure)) {
             worker.fail(failure);
         } else if (!Failures.isConflict(failure)) {
-            warn("cannot begin the handler: " + Failures.describe(failure), null);
+            warn("cannot begin the handler: " + Throwables.describe(failure), null);
         }
         return Optional.of(new LeaseFailure(LeaseFailure.Kind.NOT_BEGUN, failure));
     }
@@ -201,7 +202,9 @@ final class Attempt {
         enter(Step.CLOSING);
         try {
             handle.checkSucceeded();
-            if (!statements.finish(isPlainJdbc)) {
+            // An ORM sends its statements past the handle.
+            boolean mayHaveFailed = !isPlainJdbc || handle.mayHaveFailed();
+            if (!statements.finish(isPlainJdbc, mayHaveFailed ? statements.lastErrors() : LastErrors.NONE)) {
                 warn("the handler committed by itself, so its writes were not atomic", null);
             }
         } catch (SQLException error) {
@@ -229,11 +232,27 @@ final class Attempt {
 
     /** Returns whether the connection still works. */
     private boolean probe() {
+        if (!lease.isGuarded()) {
+            return true;
+        }
+
         try {
-            hasEndedTransaction = lease.isGuarded() && statements.probe();
+            LastErrors lastErrors = statements.lastErrors();
+            hasEndedTransaction = statements.probe();
+            if (hasEndedTransaction) {
+                lastErrors.rollback(statements.tx()).ifPresent(this::blameServer);
+            }
             return true;
         } catch (SQLException error) {
             return false;
+        }
+    }
+
+    /** Records that the server has ended the transaction with this error, and not the handler. */
+    private synchronized void blameServer(SQLException rollback) {
+        hasEndedTransaction = false;
+        if (Failures.rollsBack(rollback) && !Failures.rollsBack(failure)) {
+            failure = rollback; // the handler's error has lost this cause
         }
     }
 

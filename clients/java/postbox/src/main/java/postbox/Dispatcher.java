@@ -8,6 +8,7 @@ import java.util.List;
 import java.util.Objects;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
+import postbox.internal.Throwables;
 
 /** Takes leases for all of a worker's slots, and sends its heartbeats. */
 final class Dispatcher {
@@ -134,7 +135,7 @@ final class Dispatcher {
 
     private void report(Exception error, Stopwatch round) {
         if (error instanceof SQLTransientConnectionException && worker.transactionsOpen.get() > 0) {
-            worker.warn("no connection is free for the heartbeat: " + Failures.describe(error));
+            worker.warn("no connection is free for the heartbeat: " + Throwables.describe(error));
             return;
         }
 
@@ -147,7 +148,7 @@ final class Dispatcher {
         } else if (Failures.isFatal(error) || isOverdue) {
             worker.fail(error);
         } else {
-            worker.warn("the database is unavailable, and the worker keeps trying: " + Failures.describe(error));
+            worker.warn("the database is unavailable, and the worker keeps trying: " + Throwables.describe(error));
         }
     }
 

@@ -9,6 +9,7 @@ import java.util.Map;
 import java.util.function.LongSupplier;
 import java.util.regex.Pattern;
 import java.util.stream.Collectors;
+import postbox.internal.Throwables;
 
 /**
  * Logs the handlers' failures, and summarizes repeats.
@@ -49,7 +50,7 @@ final class FailureLog {
         }
 
         // Drivers quote a row's values on the further lines of a message.
-        String text = oneLine(problem + ": " + Failures.describe(error).lines().findFirst().orElse(""));
+        String text = oneLine(problem + ": " + Throwables.describe(error).lines().findFirst().orElse(""));
         String eventType = oneLine(event.eventType());
         String pattern = WORD_WITH_DIGIT.matcher(text).replaceAll("");
         Key key = bounded(new Key(isDead, eventType, error.getClass().getName(), pattern));
@@ -62,7 +63,8 @@ final class FailureLog {
         String aggregate = oneLine(event.aggregateType() + "/" + event.aggregateId());
         String line = "event %s, type %s, aggregate %s, attempt %s: %s"
             .formatted(event.eventId(), eventType, aggregate, event.attempts() + 1, text);
-        write(isDead, isDead ? line + "; the event is dead; " + hint : line, count == 1 ? error : null);
+        Throwable withStack = count == 1 ? Throwables.printable(error) : null;
+        write(isDead, isDead ? line + "; the event is dead; " + hint : line, withStack);
     }
 
     /** Writes the counts if the minute has ended. */
@@ -97,7 +99,7 @@ final class FailureLog {
     private void write(boolean isDead, String text, Throwable error) {
         Level level = isDead ? Level.ERROR : Level.WARNING;
         String line = "consumer " + consumer + ", " + text;
-        if (error == null || !CONTROL.matcher(Failures.describe(error)).find()) {
+        if (error == null || !CONTROL.matcher(Throwables.describe(error)).find()) {
             Worker.LOG.log(level, line, error);
             return;
         }

@@ -9,13 +9,11 @@ import java.util.Objects;
 import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.CompletionException;
-import java.util.stream.Collectors;
 import java.util.stream.Stream;
+import postbox.internal.Throwables;
 
 /** Classifies exceptions by their causes, because frameworks wrap the driver's. */
 final class Failures {
-    /** A chain of causes can have a cycle. */
-    private static final int CAUSES_MAX = 20;
     /** A missing object or privilege, a missing schema, and postbox's own errors. */
     private static final List<String> CLASSES_PERMANENT = List.of("42", "3F", "PB");
     /** By name, because the ORMs are optional. */
@@ -93,7 +91,7 @@ final class Failures {
     /** Returns the innermost error with an SQLSTATE, because the outer ones follow from it. */
     static Optional<SQLException> databaseCause(Throwable error) {
         return causes(error, SQLException.class)
-            .filter(cause -> cause.getSQLState() != null)
+            .filter(cause -> state(cause) != null)
             .reduce((outer, inner) -> inner);
     }
 
@@ -101,22 +99,25 @@ final class Failures {
         return causes(error, RetryLaterException.class).findFirst().map(RetryLaterException::delay);
     }
 
-    /** Returns the class and the message of each cause. */
-    static String describe(Throwable error) {
-        Stream<String> texts = causes(error, Throwable.class).map(Throwable::toString);
-        return texts.collect(Collectors.joining("; caused by ")).replace("\0", "\\0");
+    /** Returns the SQLSTATE, or null. A handler's exception can override that method with one that fails. */
+    static String state(SQLException error) {
+        return Throwables.read(error::getSQLState, null);
+    }
+
+    /** Returns MySQL's error number, or 0. */
+    static int code(SQLException error) {
+        return Throwables.read(error::getErrorCode, 0);
     }
 
     private static boolean hasCode(Throwable error, Set<Integer> codes) {
-        return causes(error, SQLException.class).map(SQLException::getErrorCode).anyMatch(codes::contains);
+        return causes(error, SQLException.class).map(Failures::code).anyMatch(codes::contains);
     }
 
     private static Stream<String> states(Throwable error) {
-        return causes(error, SQLException.class).map(SQLException::getSQLState).filter(Objects::nonNull);
+        return causes(error, SQLException.class).map(Failures::state).filter(Objects::nonNull);
     }
 
     static <T> Stream<T> causes(Throwable error, Class<T> type) {
-        Stream<Throwable> all = Stream.iterate(error, Objects::nonNull, Throwable::getCause).limit(CAUSES_MAX);
-        return all.filter(type::isInstance).map(type::cast);
+        return Throwables.causes(error).stream().filter(type::isInstance).map(type::cast);
     }
 }

@@ -35,6 +35,7 @@ final class Handle {
     private final ReentrantLock calls = new ReentrantLock(true);
     private volatile boolean isDead;
     private volatile boolean isUnwrapped;
+    private volatile boolean hasSeenError;
     /** An error after which the transaction must not commit, even if the handler catches it. */
     private volatile SQLException failure;
 
@@ -84,6 +85,11 @@ final class Handle {
         return isUnwrapped;
     }
 
+    /** Whether a statement has failed, or may have failed without this handle seeing it. */
+    boolean mayHaveFailed() {
+        return hasSeenError || isUnwrapped;
+    }
+
     void checkAlive() throws SQLException {
         if (isDead || failure != null) {
             throw ended();
@@ -128,6 +134,7 @@ final class Handle {
             Class<?> type = method.getReturnType();
             return result != null && WRAPPED.contains(type) ? wrap(type, result) : result;
         } catch (SQLException error) {
+            hasSeenError = true;
             if (failure == null && Failures.rollsBack(error)) {
                 failure = error;
             }

@@ -4,6 +4,7 @@ import java.sql.SQLException;
 import java.time.Duration;
 import java.util.HashMap;
 import java.util.Map;
+import postbox.internal.Throwables;
 
 /** Why a lease has failed. The procedure {@code fail_lease} explains each kind, and decides the outcome. */
 record LeaseFailure(Kind kind, Throwable error) {
@@ -37,7 +38,7 @@ record LeaseFailure(Kind kind, Throwable error) {
         boolean isRoutine = kind == Kind.LATER || kind == Kind.UNHANDLED || kind == Kind.NOT_BEGUN;
         String frames = isBug && !isRoutine ? frames() : "";
 
-        String message = Failures.describe(error);
+        String message = Throwables.describe(error);
         return message.substring(0, Math.min(message.length(), REASON_CHARS_MAX - frames.length())) + frames;
     }
 
@@ -47,7 +48,7 @@ record LeaseFailure(Kind kind, Throwable error) {
         Map<String, Integer> counts = new HashMap<>();
         StringBuilder text = new StringBuilder();
 
-        for (StackTraceElement frame : root.getStackTrace()) {
+        for (StackTraceElement frame : Throwables.frames(root)) {
             String vendor = frame.getClassName().replaceFirst("^(\\w+\\.\\w+).*", "$1");
             int count = counts.merge(vendor, 1, Integer::sum);
             boolean isWanted = count <= FRAMES_PER_VENDOR_MAX && !vendor.startsWith("postbox.");

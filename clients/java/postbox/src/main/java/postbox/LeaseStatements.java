@@ -26,12 +26,18 @@ record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
         }
     }
 
+    /** Call this before any other statement follows the handler's. Only MySQL needs to be asked. */
+    LastErrors lastErrors() throws SQLException {
+        return lease.isGuarded() && dialect instanceof MySqlDialect ? LastErrors.read(tx) : LastErrors.NONE;
+    }
+
     /**
      * Completes the lease, and returns false if the handler has committed by itself.
      *
      * @param mayCommit whether no framework manages the transaction, so that the commit can share this round trip
+     * @param lastErrors explain a transaction that has ended, if the server has rolled it back
      */
-    boolean finish(boolean mayCommit) throws SQLException {
+    boolean finish(boolean mayCommit, LastErrors lastErrors) throws SQLException {
         if (!lease.isGuarded()) {
             // PostgreSQL's driver would report the commit of an aborted transaction as successful.
             Sql.execute(tx, "RELEASE SAVEPOINT postbox_handler");
@@ -42,7 +48,11 @@ record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
             ? FINISH_POSTGRES + (mayCommit ? "; COMMIT" : "")
             : "CALL %s(?)";
         String sql = call.formatted(dialect.name("finish_lease"));
-        return !Sql.query(tx, sql, row -> row.getBoolean("is_intact"), lease.id()).contains(false);
+        try {
+            return !Sql.query(tx, sql, row -> row.getBoolean("is_intact"), lease.id()).contains(false);
+        } catch (SQLException error) {
+            throw Failures.hasState(error, "PB014") ? lastErrors.rollback(tx).orElse(error) : error;
+        }
     }
 
     /** Returns whether the handler has ended the transaction. This works even if an error has aborted it. */

@@ -11,6 +11,7 @@ import io.opentelemetry.api.trace.Tracer;
 import io.opentelemetry.context.Scope;
 import java.sql.Connection;
 import java.util.List;
+import postbox.internal.Throwables;
 
 /** Records a consumer span in each event's trace, and the histogram {@code messaging.process.duration} in seconds. */
 public final class OpenTelemetryMiddleware implements Middleware {
@@ -54,7 +55,8 @@ public final class OpenTelemetryMiddleware implements Middleware {
             next.run();
         } catch (Throwable error) {
             attributes.put("error.type", error.getClass().getName());
-            span.setAllAttributes(attributes.build()).setStatus(StatusCode.ERROR).recordException(error);
+            span.setAllAttributes(attributes.build()).setStatus(StatusCode.ERROR);
+            span.recordException(Throwables.printable(error));
             throw error;
         } finally {
             durations.record(handling.elapsed().toNanos() / 1e9, attributes.build());

@@ -65,8 +65,8 @@ final class ReceiveQueue {
 
         Optional<SQLException> cause = hasTransaction ? Failures.databaseCause(failure.error()) : Optional.empty();
         String kind = failure.kind().name().toLowerCase(Locale.ROOT);
-        String code = cause.map(SQLException::getSQLState).orElse("");
-        int number = cause.map(SQLException::getErrorCode).orElse(0);
+        String code = cause.map(Failures::state).orElse("");
+        int number = cause.map(Failures::code).orElse(0);
 
         return query(connection, "CALL %s(?, ?, ?, ?, ?, ?)", "fail_lease",
             row -> new LeaseFailure.Outcome(row.getString("outcome"), row.getString("note"), row.getBoolean("is_dead")),

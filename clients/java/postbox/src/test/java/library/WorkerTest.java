@@ -25,6 +25,7 @@ import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.extension.RegisterExtension;
 import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.EnumSource;
 import org.junit.jupiter.params.provider.ValueSource;
 import org.mockito.Mockito;
 import org.postgresql.jdbc.PgConnection;
@@ -37,6 +38,7 @@ import postbox.Postbox;
 import postbox.PostboxTester;
 import postbox.Transactions;
 import postbox.Worker;
+import testkit.BrokenException;
 import testkit.NeedsDatabase;
 import testkit.TestDatabase;
 import testkit.TestLog;
@@ -98,6 +100,29 @@ class WorkerTest {
 
         assertThat(TestDatabase.awaitDead(consumer, 1).get(0))
             .startsWith("java.lang.IllegalStateException: xx").contains("x\n\tat library.WorkerTest.");
+    }
+
+    @ParameterizedTest
+    @EnumSource
+    void anExceptionWhoseMethodsFailOnlyFailsItsEvent(BrokenException.Flaw flaw) throws Exception {
+        TestDatabase.enqueue(consumer, "mail", "{}");
+        Handlers handlers = Handlers.create()
+            .fallback((tx, message) -> {
+                throw new BrokenException(flaw);
+            })
+            .onWithoutTransaction("mail", 1, message -> {
+                throw new IllegalStateException("no mail", new BrokenException(flaw));
+            })
+            .use(new OpenTelemetryMiddleware(TELEMETRY.getOpenTelemetry()));
+
+        String name = BrokenException.class.getName();
+        try (TestLog log = new TestLog()) {
+            postbox.worker(POOL, consumer, handlers).runUntilEmpty();
+            assertThat(log.lines).filteredOn(line -> line.contains("is dead") && line.contains(name)).hasSize(2);
+        }
+
+        assertThat(TestDatabase.awaitDead(consumer, 2)).allMatch(error -> error.contains(name));
+        assertThat(TELEMETRY.getSpans()).hasSize(2).allMatch(span -> span.getEvents().size() == 1);
     }
 
     @Test

@@ -4,6 +4,7 @@ import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.logging.LogRecord;
 import java.util.logging.Logger;
+import java.util.logging.SimpleFormatter;
 
 /** Collects what the library logs while it is open. */
 public final class TestLog extends java.util.logging.Handler implements AutoCloseable {
@@ -17,6 +18,7 @@ public final class TestLog extends java.util.logging.Handler implements AutoClos
 
     @Override
     public void publish(LogRecord line) {
+        new SimpleFormatter().format(line); // prints the exception, as a real handler does
         lines.add(line.getMessage());
     }
 

@@ -6,6 +6,7 @@ import io.micrometer.observation.transport.ReceiverContext;
 import java.sql.Connection;
 import postbox.Message;
 import postbox.Middleware;
+import postbox.internal.Throwables;
 
 /** Reports each handler call to Micrometer, which makes a timer of it, and a consumer span if tracing is set up. */
 record ObservationMiddleware(ObservationRegistry registry) implements Middleware {
@@ -32,7 +33,8 @@ record ObservationMiddleware(ObservationRegistry registry) implements Middleware
         try (scope) {
             next.run();
         } catch (Throwable error) {
-            observation.lowCardinalityKeyValue("error.type", error.getClass().getName()).error(error);
+            observation.lowCardinalityKeyValue("error.type", error.getClass().getName());
+            observation.error(Throwables.printable(error));
             throw error;
         } finally {
             observation.stop();
