@@ -71,9 +71,8 @@ def postbox(folder, *arguments):
 
 def connect_mysql(database: str | None = None) -> pymysql.Connection:
     server = urlparse(os.environ["MYSQL_URL"])
-    return pymysql.connect(
-        host=server.hostname, port=server.port, user=server.username, database=database, autocommit=True
-    )
+    address = {"host": server.hostname, "port": server.port, "user": server.username, "database": database}
+    return pymysql.connect(**address, autocommit=True, ssl_disabled=True)  # TLS costs 0.1 s for each connection
 
 
 class Database:

@@ -18,6 +18,9 @@ POOL_SIZE = int(os.environ.get("POOL_SIZE") or 10)
 ENGINE_POOL: dict[str, Any] = {"pool_size": POOL_SIZE, "max_overflow": 0}
 PSYCOPG_OPTIONS: dict[str, Any] = {"prepare_threshold": None} if POOLER else {}
 
+# PyMySQL would parse the system's certificates for each connection, which takes 0.1 s. No test server needs them.
+os.environ["SSL_CERT_FILE"] = os.devnull
+
 
 @dataclass
 class Adapter:
