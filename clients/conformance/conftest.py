@@ -40,7 +40,8 @@ def applies(adapter, marks):
         return False
 
     has_worker = adapter.get("worker", adapter["database"] != "sqlite")
-    return ("postgres" not in marks or adapter["database"] == "postgres") and ("worker" not in marks or has_worker)
+    has_database = marks & {"postgres", "mysql"} <= {adapter["database"]}
+    return has_database and ("worker" not in marks or has_worker)
 
 
 def pytest_collection_modifyitems(config, items):

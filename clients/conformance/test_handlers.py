@@ -1,8 +1,8 @@
 """Handlers that misuse their transaction. Each event has exactly one effect, or is visibly dead."""
 
 import pytest
-from harness import unique, until
-from queues import write
+from harness import connect_mysql, unique, until
+from queues import Queue, write
 
 pytestmark = [pytest.mark.worker, pytest.mark.scripts]
 
@@ -117,6 +117,32 @@ def test_a_handler_may_make_its_transaction_read_only(queue):
     queue.add("writes", f"sql {write('writes', 'a')}", "sql SET TRANSACTION READ ONLY")
     queue.worker()
     assert (queue.settled(), queue.written("writes")) == ({}, "a")
+
+
+@pytest.mark.mysql
+def test_a_deadlock_is_retried_even_if_the_handler_hides_or_swallows_it(queue: Queue) -> None:
+    queue.register()
+    queue.db.sql("CREATE TABLE stock (id int PRIMARY KEY)")
+    queue.worker()
+
+    first_lock, second_lock = [f"DELETE FROM stock WHERE id = {number}" for number in [1, 2]]
+    waiting = "SELECT id FROM information_schema.processlist WHERE db = %s AND info = %s"
+
+    for name, ending in {"hides": ["fail"], "swallows": []}.items():
+        queue.db.sql("INSERT IGNORE INTO stock VALUES (1), (2)")
+
+        with connect_mysql(queue.db.name) as rival:
+            # The server rolls back the transaction that has written less.
+            rival.begin()
+            rival.query("INSERT INTO effect (detail) VALUES " + ", ".join(["('rival')"] * 100))
+            rival.query(second_lock)
+
+            queue.add(name, f"sql {write(name, 'a')}", "first", f"sql {first_lock}", f"swallow {second_lock}", *ending)
+            until("the handler waits for the rival", lambda: queue.db.sql(waiting, queue.db.name, second_lock))
+            rival.query(first_lock)
+            rival.rollback()
+
+        assert (queue.settled(), queue.written(name)) == ({}, "a"), name
 
 
 @pytest.mark.slow

@@ -52,7 +52,7 @@ class Link(ABC, Generic[Tx]):
 
     async def begin(self, is_strict: bool) -> Tx:
         """Begins a transaction, and returns the handle for its handler."""
-        self.guard = Guard(is_strict)
+        self.guard = Guard(is_strict, has_transaction=True)
         return await self._begin()
 
     @abstractmethod

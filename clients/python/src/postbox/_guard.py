@@ -11,13 +11,17 @@ from typing import Any, NoReturn
 
 from postbox._doubts import place, warn_once
 from postbox._errors import NotInTransaction, PostboxError
+from postbox._sqlstate import is_rolled_back
 
 _bypassed: ContextVar["Guard | None"] = ContextVar("postbox_bypassed", default=None)
 
 
 class Guard:
-    def __init__(self, is_strict: bool = False) -> None:
+    def __init__(self, is_strict: bool = False, has_transaction: bool = False) -> None:
         self.is_strict = is_strict
+        self._has_transaction = has_transaction
+        # The error with which MySQL has rolled the transaction back. It fails the handler even if that hides it.
+        self.rolled_back_by: Exception | None = None
         # The first refusal, which fails the handler even if it swallows the error.
         self.refusal: PostboxError | None = None
         # Whether the handle works again after its transaction, so that a failure must close the connection.
@@ -49,6 +53,8 @@ class Guard:
                 "the handler's transaction is over; hint: finish all work before the handler returns, and do not "
                 "commit or roll back"
             )
+        if self.rolled_back_by is not None and not self.is_bypassed:
+            raise self.rolled_back_by
 
     def admit(self) -> None:
         """`check` for the application's statements, whose error a forgotten task or thread would hide."""
@@ -80,6 +86,10 @@ class Guard:
 
         try:
             yield
+        except Exception as error:
+            if self._has_transaction and is_rolled_back(error):
+                self.rolled_back_by = error
+            raise
         finally:
             with self._lock:
                 self._statements -= 1

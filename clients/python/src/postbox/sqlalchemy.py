@@ -218,6 +218,8 @@ class _Link(Link[Any]):
         """Kills the handle, so that nothing can commit after this rollback."""
         if self.guard.is_bypassed:
             return
+        if self.guard.rolled_back_by is not None:  # no probe is needed
+            return self.guard.close()
 
         try:
             with self.guard.statement(), suppress(Exception):  # the rollback reports a broken connection

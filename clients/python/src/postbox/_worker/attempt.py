@@ -184,6 +184,9 @@ class Attempt:
             line.sever()
 
     async def _roll_back(self, line: Line, error: BaseException) -> Failure:
+        if not is_rolled_back(error):  # the handler may have hidden a deadlock
+            error = line.link.guard.rolled_back_by or error
+
         is_cancelled = self._cancellation.is_set()
         is_sound = not is_cancelled and not is_read_only(error)
         has_ended = self._was_outside
