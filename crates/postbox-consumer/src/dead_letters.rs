@@ -3,7 +3,7 @@
 //!
 //! In this crate, a dead letter is a row of that table, not a message on a topic. Its column `again` is the mark.
 
-use crate::error::ErrorKind;
+use crate::error::{ErrorKind, message_of};
 use crate::worker::{SequenceGap, TIMEOUT_MARGIN, Worker, panic_message};
 use crate::{Delivery, Error, Handler, session};
 use futures_util::FutureExt;
@@ -59,7 +59,7 @@ pub(crate) async fn store<H>(worker: &Worker<H>, event: &Delivery, error: &Error
     // If the consumer applies events by sequence number, `inbox_discard` must also move the aggregate past this number.
     delivery["in_order"] = worker.consumer.numbered.is_some().into();
     // PostgreSQL text cannot contain NUL.
-    let reason = error.to_string().replace('\0', "");
+    let reason = message_of(error).replace('\0', "");
     let attempts = i32::try_from(event.attempts).unwrap_or(i32::MAX);
 
     let sql = format!("SELECT {}.inbox_bury($1, $2::text::uuid, $3::text::json, $4, $5, $6)", inbox.quoted_schema());
@@ -130,7 +130,7 @@ pub(crate) async fn retry_marked<H: Handler>(worker: &Worker<H>) -> Result<(), E
              WHERE consumer = $1 AND event_id = $2::text::uuid AND again",
             inbox.quoted_schema()
         );
-        let text = error.to_string().replace('\0', "");
+        let text = message_of(&error).replace('\0', "");
         sqlx::query(AssertSqlSafe(sql)).bind(inbox.consumer()).bind(&id).bind(text).execute(pool).await?;
     }
     Ok(())

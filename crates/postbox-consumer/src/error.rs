@@ -1,6 +1,6 @@
 //! Handler errors and their classification, which decides whether a worker retries, waits or dead-letters an event.
 
-use postbox::DatabaseError;
+use postbox::{DatabaseError, inspect};
 
 // The SQLSTATEs that decide an error's kind.
 const READ_ONLY_TRANSACTION: &str = "25006";
@@ -12,6 +12,11 @@ const QUERY_CANCELED: &str = "57014";
 
 /// The error type of a [`Handler`](crate::Handler).
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
+
+/// The text of an error for the log or a dead letter. A handler's error may panic when it is displayed, but this cannot.
+pub(crate) fn message_of(error: &Error) -> String {
+    inspect::message(&**error, None)
+}
 
 /// Return this error from a handler when an event can never succeed. The event becomes a dead letter immediately, with
 /// the string as the reason.
@@ -51,8 +56,7 @@ fn is_outage(state: &str) -> bool {
 impl ErrorKind {
     /// Classifies an error. Walks the source chain, because a handler may wrap the driver's error.
     pub(crate) fn of(error: &Error) -> ErrorKind {
-        let mut next: Option<&(dyn std::error::Error + 'static)> = Some(&**error);
-        while let Some(error) = next {
+        for error in inspect::causes(&**error) {
             if error.is::<Reject>() {
                 return ErrorKind::Rejected;
             }
@@ -65,7 +69,6 @@ impl ErrorKind {
             if let Some(state) = error.downcast_ref::<DatabaseError>().and_then(DatabaseError::sqlstate) {
                 return ErrorKind::of_state(state);
             }
-            next = error.source();
         }
         ErrorKind::Event
     }

@@ -2,7 +2,7 @@
 //! keys. When a batch fails, they retry its events one at a time, with backoff, and dead-letter those that keep
 //! failing.
 
-use crate::error::{ErrorKind, StaleFetch};
+use crate::error::{ErrorKind, StaleFetch, message_of};
 use crate::group::{Next, Shared};
 use crate::session::Session;
 use crate::{Consumer, Delivery, Error, Gap, Handler, Tx, dead_letters};
@@ -108,6 +108,7 @@ impl<H: Handler> Worker<H> {
                 Ok(()) => self.shared.all_done(&events),
                 Err(error) => {
                     if events.len() > 1 && is_contention(&error) {
+                        let error = message_of(&error);
                         tracing::info!(%error, "lock contention in a batch, temporarily applying events one at a time");
                         unbatched_until = Instant::now() + UNBATCHED_PERIOD;
                     }
@@ -153,6 +154,7 @@ impl<H: Handler> Worker<H> {
         if skip {
             self.report_outage(&error);
         } else if !is_single {
+            let error = message_of(&error);
             tracing::debug!(%error, events = events.len(), "batch failed, retrying its events one at a time");
         }
 
@@ -242,6 +244,7 @@ impl<H: Handler> Worker<H> {
         // `Rejected` means that the handler returned `Reject`, which asks for a dead letter at once.
         let may_retry = kind != ErrorKind::Rejected && event.attempts < self.consumer.attempts_max;
         if may_retry {
+            let error = message_of(&error);
             tracing::warn!(event_id = %event.id, attempts = event.attempts, %error, "event failed, will retry");
             let doublings = (event.attempts - 1).min(20); // the limit keeps the shift from overflowing
             let ceiling = self.consumer.backoff.saturating_mul(1 << doublings);
@@ -258,6 +261,7 @@ impl<H: Handler> Worker<H> {
         }
 
         add(&self.consumer.counts.dead, 1);
+        let error = message_of(&error);
         tracing::warn!(event_id = %event.id, attempts = event.attempts, %error, "event stored as a dead letter");
         Disposition::Dead
     }
@@ -282,7 +286,7 @@ impl<H: Handler> Worker<H> {
 
     fn report_outage(&self, error: &Error) {
         if self.shared.begin_outage(Instant::now() + OUTAGE_BACKOFF / 2 + jitter(OUTAGE_BACKOFF)) {
-            tracing::warn!(%error, "database unavailable, pausing the consumer");
+            tracing::warn!(error = %message_of(error), "database unavailable, pausing the consumer");
         }
     }
 
@@ -472,7 +476,7 @@ impl<H: Handler> Worker<H> {
         let mut polls = 0;
         loop {
             if let Err(error) = dead_letters::retry_marked(self).await {
-                tracing::debug!(%error, "cannot retry dead letters");
+                tracing::debug!(error = %message_of(&error), "cannot retry dead letters");
             }
             if polls % dead_letters::POLLS_PER_CLEANUP == 0 {
                 dead_letters::clean_up(self).await;

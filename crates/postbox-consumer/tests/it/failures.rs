@@ -137,6 +137,48 @@ async fn a_handler_may_panic_or_overlook_an_error() {
     assert_eq!((consumer.figures().retries, consumer.figures().dead), (12, 0));
 }
 
+/// An error that is its own source, and that panics when it is displayed.
+#[derive(Debug)]
+struct Broken;
+
+impl std::fmt::Display for Broken {
+    fn fmt(&self, _: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        panic!("no message")
+    }
+}
+
+impl std::error::Error for Broken {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(self)
+    }
+}
+
+struct ReturnsBroken;
+
+impl Handler for ReturnsBroken {
+    async fn apply(&self, _: &mut Tx<'_>, _: &Delivery) -> Result<(), Error> {
+        Err(Broken.into())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_error_whose_methods_fail_only_fails_its_event() {
+    let fixture = Fixture::new().await;
+    let consumer = fixture.consumer();
+    let running = fixture.run(consumer.clone(), ReturnsBroken);
+
+    fixture.send(&event(1, 1, 1)).await;
+    fixture.until("it is dead", async || consumer.figures().dead == 1).await;
+
+    fixture.pool.execute("UPDATE postbox.inbox_dead SET again = true").await.unwrap();
+    let tried = "SELECT attempts = 4 FROM postbox.inbox_dead";
+    fixture.until("it is tried", async || sqlx::query_scalar(tried).fetch_one(&fixture.pool).await.unwrap()).await;
+    running.stop().await;
+
+    let reason = sqlx::query_scalar::<_, String>("SELECT error FROM postbox.inbox_dead");
+    assert_eq!(reason.fetch_one(&fixture.pool).await.unwrap(), "an error of type Broken, whose `Display` failed");
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_database_outage_costs_no_attempt() {
     let fixture = Fixture::new().await;

@@ -1,9 +1,9 @@
 //! What a handler gets, and what it returns if it cannot apply the event.
 
 use super::protocol::Kind;
-use crate::{EventId, TypedEvent};
+use crate::{EventId, TypedEvent, inspect};
 use serde::de::DeserializeOwned;
-use std::any::Any;
+use std::any::{Any, type_name};
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::fmt;
@@ -82,21 +82,33 @@ impl QueuedEvent {
 #[derive(Debug)]
 pub struct HandlerError {
     cause: Box<dyn Error + Send + Sync>,
+    /// Stands in for the message of a cause that cannot be displayed.
+    type_name: &'static str,
     kind: Kind,
     location: Option<&'static Location<'static>>,
+    /// The number of the error with which MySQL rolled the transaction back, if the cause does not show that.
+    rollback: Option<u16>,
 }
 
 impl HandlerError {
+    fn new<E: Into<Box<dyn Error + Send + Sync>>>(
+        cause: E,
+        kind: Kind,
+        location: Option<&'static Location<'static>>,
+    ) -> HandlerError {
+        HandlerError { cause: cause.into(), type_name: type_name::<E>(), kind, location, rollback: None }
+    }
+
     /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Return it for an outage of something
     /// that the handler calls. In a batch, it delays all of the batch's events.
     pub fn later(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), kind: Kind::Later(delay.min(DELAY_MAX)), location: None }
+        HandlerError::new(reason, Kind::Later(delay.min(DELAY_MAX)), None)
     }
 
     /// Makes the event dead at once. Return it if no retry can succeed, for example because the payload is invalid.
     #[track_caller]
     pub fn permanent(reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
-        HandlerError { cause: reason.into(), kind: Kind::Permanent, location: Some(Location::caller()) }
+        HandlerError::new(reason, Kind::Permanent, Some(Location::caller()))
     }
 
     /// Says that this worker does not know the event's type or version. If the consumer lists its types, as after
@@ -108,7 +120,7 @@ impl HandlerError {
              `Worker::declare`, and retry the event if it is dead",
             event.event_type, event.schema_version
         );
-        HandlerError { cause: reason.into(), kind: Kind::Unhandled, location: None }
+        HandlerError::new(reason, Kind::Unhandled, None)
     }
 
     /// The delay that [`HandlerError::later`] set.
@@ -124,6 +136,11 @@ impl HandlerError {
         if is_own { None } else { Some(location.to_string()) }
     }
 
+    /// The text for the log and the queue. Unlike `Display`, this cannot panic.
+    pub(super) fn message(&self) -> String {
+        inspect::message(&*self.cause, Some(self.type_name))
+    }
+
     pub(super) fn kind(&self) -> Kind {
         self.kind
     }
@@ -131,6 +148,15 @@ impl HandlerError {
     /// Replaces the kind, which tells the SQL function `fail_lease` how to treat the failure.
     pub(super) fn with(self, kind: Kind) -> HandlerError {
         HandlerError { kind, ..self }
+    }
+
+    /// Notes the number of the error with which MySQL has rolled the transaction back.
+    pub(super) fn with_rollback(self, number: u16) -> HandlerError {
+        HandlerError { rollback: Some(number), ..self }
+    }
+
+    pub(super) fn rollback(&self) -> Option<u16> {
+        self.rollback
     }
 
     pub(super) fn of_panic(panic: &(dyn Any + Send)) -> HandlerError {
@@ -141,8 +167,7 @@ impl HandlerError {
     /// The first of the causes that comes from the database server. The worker needs its error code, for example to tell
     /// whether the server has rolled the transaction back.
     pub(super) fn database_cause(&self) -> Option<&::sqlx::Error> {
-        let causes = std::iter::successors(Some(&*self.cause as &(dyn Error + 'static)), |error| (*error).source());
-        causes
+        inspect::causes(&*self.cause)
             .filter_map(|error| error.downcast_ref::<::sqlx::Error>())
             .find(|error| error.as_database_error().is_some())
     }
@@ -151,7 +176,7 @@ impl HandlerError {
 impl<E: Into<Box<dyn Error + Send + Sync>>> From<E> for HandlerError {
     #[track_caller]
     fn from(error: E) -> HandlerError {
-        HandlerError { cause: error.into(), kind: Kind::Error, location: Some(Location::caller()) }
+        HandlerError::new(error, Kind::Error, Some(Location::caller()))
     }
 }
 

@@ -5,8 +5,8 @@
 //! schema, and then `First` for version 1.
 
 use super::protocol::{
-    Failure, Kind, Lease, QueueDatabase, Reply, Request, Status, Verdict, Version, is_routine_unavailable,
-    rolls_back_transaction,
+    Failure, Kind, Lease, QueueDatabase, Reply, Request, Status, TRANSACTION_ENDED, Verdict, Version,
+    is_routine_unavailable, rolls_back_transaction,
 };
 use super::queue::Queue;
 use super::run::Run;
@@ -21,8 +21,6 @@ const CONFLICT_DELAY: Duration = Duration::from_millis(20);
 // SQLSTATEs.
 const SERIALIZATION_FAILURE: &str = "40001";
 const DEADLOCK_DETECTED: &str = "40P01";
-/// postbox's own code for a handler that has ended its transaction itself.
-const TRANSACTION_ENDED: &str = "PB014";
 
 /// Remembers which routines the queue has.
 pub(super) struct Fallback {

@@ -1,14 +1,22 @@
 //! The queue's protocol on MySQL and MariaDB, which have no notifications.
 
 use super::protocol::sealed::Protocol;
-use super::protocol::{LeasedEvent, QueueDatabase, Version, leased_rows, row_methods, undecodable};
+use super::protocol::{
+    Checked, LeasedEvent, QueueDatabase, TRANSACTION_ENDED, Version, has_sqlstate, is_missing, leased_rows,
+    rolls_back_transaction, row_methods, undecodable,
+};
 use ::sqlx::mysql::MySqlDatabaseError;
-use ::sqlx::{Error, MySql, MySqlPool, Row};
+use ::sqlx::{AssertSqlSafe, Error, MySql, MySqlConnection, MySqlPool, Row};
+use futures_util::StreamExt;
 use tokio::sync::Notify;
 
 /// A deadlock rolls back the whole transaction. With autocommit, each further statement of the handler would then commit
 /// by itself. `RESET` restores the saved setting once the transaction has ended.
 const SUSPEND_AUTOCOMMIT: &str = "SET @postbox_autocommit = @@autocommit, autocommit = 0";
+
+// MySQL's error numbers.
+const LOCK_WAIT_TIMEOUT: u16 = 1205;
+const LOCK_TABLE_FULL: u16 = 1206;
 
 impl QueueDatabase for MySql {}
 
@@ -51,6 +59,35 @@ impl Protocol for MySql {
         format!("CALL {schema}.finish_lease({lease})")
     }
 
+    /// A handler can hide or swallow the driver's error, but the server still knows how the last statement ended.
+    async fn query_after_handler(connection: &mut Self::Connection, sql: String) -> Result<Checked<Self::Row>, Error> {
+        let mut numbers = Vec::new();
+        let mut rows = Vec::new();
+
+        let mut results = ::sqlx::raw_sql(AssertSqlSafe(format!("SHOW ERRORS; {sql}"))).fetch(&mut *connection);
+        let error = loop {
+            match results.next().await {
+                None => return Ok(Checked::Rows(rows)),
+                Some(Err(error)) => break error,
+                // Only the rows of `SHOW ERRORS` have this column.
+                Some(Ok(row)) => match row.try_get_unchecked::<u16, _>("Code") {
+                    Ok(number) => numbers.push(number),
+                    Err(_) => rows.push(row),
+                },
+            }
+        };
+        drop(results);
+
+        if is_missing::<MySql>(&error) || has_sqlstate(&error, &[TRANSACTION_ENDED]) {
+            for number in numbers {
+                if ends_transaction(connection, number).await {
+                    return Ok(Checked::RolledBack(number));
+                }
+            }
+        }
+        Err(error)
+    }
+
     fn lease_sql(call: &str, _: Version) -> String {
         Self::in_unicode(format!("CALL {call}"))
     }
@@ -76,4 +113,14 @@ impl Protocol for MySql {
     async fn listen(_: &MySqlPool, _: &str, _: &Notify) {
         std::future::pending().await
     }
+}
+
+/// Whether this server is known to roll the whole transaction back with the error.
+async fn ends_transaction(connection: &mut MySqlConnection, number: u16) -> bool {
+    if number == LOCK_WAIT_TIMEOUT {
+        let rows = MySql::query(connection, "SELECT @@innodb_rollback_on_timeout = 1".into()).await;
+        return rows.and_then(|rows| MySql::is_true(&rows)).unwrap_or(false);
+    }
+
+    number == LOCK_TABLE_FULL || rolls_back_transaction(number)
 }

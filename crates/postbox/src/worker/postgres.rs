@@ -6,7 +6,7 @@
 
 use super::QueuedEvent;
 use super::protocol::sealed::Protocol;
-use super::protocol::{LeasedEvent, QueueDatabase, Version, leased_rows, row_methods, undecodable};
+use super::protocol::{Checked, LeasedEvent, QueueDatabase, Version, leased_rows, row_methods, undecodable};
 use ::sqlx::postgres::{PgListener, PgPoolOptions};
 use ::sqlx::{Error, PgPool, Postgres, Row};
 use tokio::sync::Notify;
@@ -55,6 +55,10 @@ impl Protocol for Postgres {
              WHERE current_setting('postbox.role', true) <> '';
              SELECT {schema}.finish_lease({lease})"
         )
+    }
+
+    async fn query_after_handler(connection: &mut Self::Connection, sql: String) -> Result<Checked<Self::Row>, Error> {
+        Self::query(connection, sql).await.map(Checked::Rows)
     }
 
     fn lease_sql(call: &str, version: Version) -> String {

@@ -7,6 +7,9 @@ use std::time::Duration;
 /// The length to which the queue cuts an error's text before it adds a note.
 const REASON_CHARS_MAX: usize = 3_700;
 
+/// postbox's own SQLSTATE for a handler that has ended its transaction itself.
+pub(super) const TRANSACTION_ENDED: &str = "PB014";
+
 // MySQL's error numbers.
 const RECORD_HAS_CHANGED: u16 = 1020;
 const DEADLOCK: u16 = 1213;
@@ -154,13 +157,15 @@ impl Failure {
     /// Describes a handler's error. A database error's code is passed on only if it can come from the lease's transaction,
     /// and if the handler has not asked for a delay, which the code could shorten.
     pub(super) fn of<DB: QueueDatabase>(error: &HandlerError, has_transaction: bool) -> Failure {
-        let cause = error.database_cause().filter(|_| has_transaction && error.delay().is_none());
+        let has_code = has_transaction && error.delay().is_none();
+        let cause = error.database_cause().filter(|_| has_code);
+        let rollback = error.rollback().filter(|_| has_code);
         let is_external = error.kind() == Kind::Error && !has_transaction;
 
         Failure {
             kind: if is_external { Kind::External } else { error.kind() },
             code: cause.and_then(|cause| cause.as_database_error()?.code()).unwrap_or_default().into(),
-            number: cause.map_or(0, DB::number),
+            number: rollback.or(cause.map(DB::number)).unwrap_or(0),
             reason: reason_of(error),
         }
     }
@@ -172,8 +177,15 @@ fn reason_of(error: &HandlerError) -> String {
     let room = REASON_CHARS_MAX.saturating_sub(frame.len());
 
     // PostgreSQL cannot store a NUL character in text.
-    let message = error.to_string().replace('\0', "\\0");
+    let message = error.message().replace('\0', "\\0");
     message.chars().take(room).chain(frame.chars()).collect()
+}
+
+/// The result of the probe or of `finish_lease`, which both need the transaction that the worker began.
+pub enum Checked<Row> {
+    Rows(Vec<Row>),
+    /// The transaction is gone, because MySQL rolled it back when the handler's last statement failed with this number.
+    RolledBack(u16),
 }
 
 /// The result of `fail_lease`.
@@ -184,7 +196,7 @@ pub(super) struct Verdict {
 }
 
 pub(super) mod sealed {
-    use super::{LeasedEvent, QueuedEvent, Version};
+    use super::{Checked, LeasedEvent, QueuedEvent, Version};
     use ::sqlx::{Database, Error, Pool};
     use tokio::sync::Notify;
 
@@ -229,6 +241,12 @@ pub(super) mod sealed {
             connection: &mut Self::Connection,
             sql: String,
         ) -> impl Future<Output = Result<Vec<Self::Row>, Error>> + Send;
+
+        /// Like `query`, for the probe and for `finish_lease`. It must be the first statement after the handler's.
+        fn query_after_handler(
+            connection: &mut Self::Connection,
+            sql: String,
+        ) -> impl Future<Output = Result<Checked<Self::Row>, Error>> + Send;
 
         /// Whether the last row begins with a true value.
         fn is_true(rows: &[Self::Row]) -> Result<bool, Error>;

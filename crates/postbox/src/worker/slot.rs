@@ -5,7 +5,7 @@
 
 use super::failure_log::{Entry, one_line};
 use super::protocol::{
-    Failure, Kind, Lease, QueueDatabase, Version, has_sqlstate, is_fatal, is_missing, rolls_back_transaction,
+    Checked, Failure, Kind, Lease, QueueDatabase, Version, has_sqlstate, is_fatal, is_missing, rolls_back_transaction,
 };
 use super::queue::{Borrowed, within};
 use super::run::{Phase, Run};
@@ -23,6 +23,7 @@ const CHECK_AFTER: Duration = Duration::from_secs(2);
 const CANCELLED_PROBE_MAX: Duration = Duration::from_secs(1);
 /// PostgreSQL's SQLSTATE for a statement in an aborted transaction.
 const IN_FAILED_TRANSACTION: &str = "25P02";
+const PROBE: &str = "ROLLBACK TO SAVEPOINT postbox_handler";
 
 pub(super) async fn work<DB: QueueDatabase>(
     run: &Run<DB>,
@@ -187,10 +188,19 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         // On the first version of the queue's schema, `begin_sql` has already completed the lease in this transaction.
         if self.lease.version != Version::First {
             let finish = DB::finish_sql(&settings.schema, &DB::literal(&self.lease.id));
-            let rows = within(settings.statement_timeout, DB::query(&mut tx, finish)).await;
-            match rows.and_then(|rows| DB::is_true(&rows)) {
-                Ok(true) => {}
-                Ok(false) => self.warn("the handler committed by itself, so its writes were not atomic"),
+            match within(settings.statement_timeout, DB::query_after_handler(&mut tx, finish)).await {
+                Ok(Checked::Rows(rows)) => {
+                    if !DB::is_true(&rows)? {
+                        self.warn("the handler committed by itself, so its writes were not atomic");
+                    }
+                }
+                Ok(Checked::RolledBack(number)) => {
+                    let error = format!(
+                        "the handler ignored error {number}, with which the server rolled back its transaction"
+                    );
+                    self.is_connection_clean = within(settings.statement_timeout, tx.rollback()).await.is_ok();
+                    return Err(HandlerError::from(error).with_rollback(number));
+                }
                 Err(error) if has_sqlstate(&error, &[IN_FAILED_TRANSACTION]) => {
                     let error = "the handler ignored an error that aborted its transaction; hint: use a savepoint";
                     return Err(self.roll_back(tx, error.into(), settings.statement_timeout).await);
@@ -206,13 +216,19 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
 
     /// Runs the probe and rolls back. The probe's savepoint exists only in the transaction that the worker began, and
     /// works even if that transaction is aborted.
-    async fn roll_back(&mut self, mut tx: Transaction<'_, DB>, error: HandlerError, limit: Duration) -> HandlerError {
+    async fn roll_back(
+        &mut self,
+        mut tx: Transaction<'_, DB>,
+        mut error: HandlerError,
+        limit: Duration,
+    ) -> HandlerError {
         // MySQL itself rolls back after a deadlock, for example, and the first schema version sets no savepoint. In both
         // cases, the probe would wrongly blame the handler.
         let is_rolled_back = rolls_back_transaction(error.database_cause().map_or(0, DB::number));
         if self.lease.version != Version::First && !is_rolled_back {
-            match within(limit, DB::query(&mut tx, "ROLLBACK TO SAVEPOINT postbox_handler".into())).await {
-                Ok(_) => {}
+            match within(limit, DB::query_after_handler(&mut tx, PROBE.into())).await {
+                Ok(Checked::Rows(_)) => {}
+                Ok(Checked::RolledBack(number)) => error = error.with_rollback(number),
                 Err(probe) if is_missing::<DB>(&probe) => return error.with(Kind::Ended),
                 // The connection's state is unknown, so `release` closes it.
                 Err(_) => return error,
@@ -245,13 +261,14 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Tries until the outcome is stored. Otherwise the event would run again, even if some of its writes have stayed.
     async fn record_failure(&self, error: HandlerError) {
         let failure = Failure::of::<DB>(&error, self.has_transaction);
+        let text = error.message();
 
         let mut pause = IDLE_MIN;
         let verdict = loop {
             // `legacy::fail` serves every schema version, including the current one.
             match legacy::fail(&self.run.queue, self.lease, &failure).await {
                 Ok(verdict) => break verdict,
-                Err(problem) => self.warn(&format!("the handler failed: {error}; cannot record that yet: {problem}")),
+                Err(problem) => self.warn(&format!("the handler failed: {text}; cannot record that yet: {problem}")),
             }
             sleep(pause).await;
             pause = (pause * 2).min(RECONNECT_DELAY);
@@ -264,9 +281,9 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         }
 
         let message = match verdict.note {
-            Some(note) => format!("{error}; {note}"),
-            None if verdict.outcome == "ended" => format!("{error}; it ended its own transaction, so check its writes"),
-            None => error.to_string(),
+            Some(note) => format!("{text}; {note}"),
+            None if verdict.outcome == "ended" => format!("{text}; it ended its own transaction, so check its writes"),
+            None => text,
         };
         let entry = Entry { events: &self.lease.events, message, location: error.location(), is_dead };
         self.run.failure_log().add(&entry, Instant::now());

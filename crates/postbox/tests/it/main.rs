@@ -53,3 +53,5 @@ mod transactions;
 mod waking;
 #[cfg(feature = "server-tests")]
 mod worker;
+#[cfg(feature = "server-tests")]
+mod worker_rollbacks;

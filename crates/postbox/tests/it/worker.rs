@@ -11,10 +11,13 @@ use sqlx::mysql::{MySqlConnectOptions, MySqlPoolOptions};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, MySqlTransaction, PgPool, PgTransaction, raw_sql};
 use std::cell::{Cell, RefCell};
+use std::error::Error;
+use std::fmt;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-const COLUMNS: &str = "consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type, aggregate_id,
+pub(crate) const COLUMNS: &str =
+    "consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type, aggregate_id,
     event_type, schema_version, content_type, headers";
 /// In the worker's transaction, this error is not the event's fault. It is retried shortly, and uses no attempt.
 const CONFLICT: &str = "DO 'BEGIN RAISE serialization_failure; END'";
@@ -222,4 +225,63 @@ async fn an_emoji_passes_a_mysql_connection_with_a_narrow_character_set() {
     Worker::new(pool, "billing").schema(&database).run_until_empty(note).await.unwrap();
     // The worker switches to `utf8mb4` for its own read, and must switch back before the handler runs.
     assert_eq!(seen.take(), ["🦀", "utf8mb3"]);
+}
+
+/// An error whose own methods fail.
+#[derive(Clone, Copy, Debug)]
+enum Broken {
+    DisplayPanics,
+    DisplayFails,
+    SourcePanics,
+    /// It is its own source, and its message includes that of its source.
+    Cycle,
+}
+
+impl fmt::Display for Broken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Broken::DisplayPanics => panic!("no message"),
+            Broken::DisplayFails => Err(fmt::Error),
+            Broken::SourcePanics => f.write_str("out of stock"),
+            Broken::Cycle => write!(f, "out of stock: {}", self.source().unwrap()),
+        }
+    }
+}
+
+impl Error for Broken {
+    fn source(&self) -> Option<&(dyn Error + 'static)> {
+        match self {
+            Broken::SourcePanics => panic!("no source"),
+            Broken::Cycle => Some(self),
+            _ => None,
+        }
+    }
+}
+
+#[tokio::test]
+async fn an_error_whose_methods_fail_only_fails_its_event() {
+    let pool = pool_of(2).await;
+    let cases = [
+        (Broken::DisplayPanics, "an error of type it::worker::Broken"),
+        (Broken::DisplayFails, "an error of type it::worker::Broken"),
+        (Broken::SourcePanics, "out of stock"),
+        (Broken::Cycle, "out of stock: out of stock"),
+    ];
+
+    for (error, expected) in cases {
+        let inside = fill(&pool, &format!("inside{error:?}"), 1).await;
+        inside.run_until_empty(async |_, _| Err(error.into())).await.unwrap();
+
+        let fail = async move |_: QueuedEvent| Err(HandlerError::permanent(error));
+        let outside = fill(&pool, &format!("outside{error:?}"), 1).await.without_transaction("placed", fail);
+        outside.run_until_empty(unhandled).await.unwrap();
+
+        let sql = "
+            SELECT error
+            FROM postbox.queue_event
+            WHERE consumer LIKE $1 AND state = 'dead' AND attempts = 1";
+        let reasons: Vec<String> = sqlx::query_scalar(sql).bind(format!("%{error:?}")).fetch_all(&pool).await.unwrap();
+        assert_eq!(reasons.len(), 2, "{error:?}");
+        assert!(reasons.iter().all(|reason| reason.starts_with(expected)), "{reasons:?}");
+    }
 }
