@@ -22,6 +22,9 @@ func (s *session[Tx]) work(ctx context.Context, r request) {
 	if r.WithoutTransaction {
 		worker.HandleTypeWithoutTransaction("call", 1, s.handleCall)
 	}
+	if r.Declare {
+		worker.Declare(nil)
+	}
 	if r.Middleware {
 		worker.Use(logging[Tx]("outer"), logging[Tx]("inner"))
 	}

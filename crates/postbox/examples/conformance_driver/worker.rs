@@ -6,7 +6,7 @@
 use crate::steps::{OrderPlaced, execute, insert_effect};
 use crate::{Database, script, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use postbox::worker::{HandlerError, Middleware, QueueDatabase, QueuedEvent, Telemetry, Worker};
+use postbox::worker::{Declaration, HandlerError, Middleware, QueueDatabase, QueuedEvent, Telemetry, Worker};
 use postbox::{DatabaseError, Event, Outbox};
 use serde_json::{Value, json};
 use sqlx::mysql::MySqlPoolOptions;
@@ -89,6 +89,7 @@ fn configure<DB: QueueDatabase>(
             ("warn_after_s", Some(limit)) => worker.warn_after(limit),
             ("shutdown_timeout_s", Some(limit)) => worker.shutdown_timeout(limit),
             ("without_transaction", _) if *value == true => worker.without_transaction("call", script::call),
+            ("declare", _) if *value == true => worker.declare(Declaration::types(["order.placed", "raw", "script"])),
             _ => worker,
         };
     }

@@ -56,6 +56,10 @@ record JdbcAdapter(Postbox postbox, DataSource pool, boolean isPooler) implement
         request.deadline("statement_timeout").ifPresent(builder::statementTimeout);
         request.deadline("warn_after").ifPresent(builder::warnAfter);
         request.deadline("shutdown_timeout").ifPresent(builder::shutdownTimeout);
+        if (request.declares()) {
+            builder.declare();
+        }
+
         if (request.endsWhenEmpty()) {
             builder.runUntilEmpty();
             return;

@@ -98,6 +98,7 @@ final class SpringAdapter implements Adapter {
             "postbox.worker.enabled=" + !request.endsWhenEmpty(),
             "postbox.worker.concurrency=" + request.concurrency(),
             "postbox.worker.batch=" + request.batch(),
+            "postbox.worker.declare=" + request.declares(),
             "spring.transaction.default-timeout=5s"); // the suite's slow handler must outlast it
         for (String name : List.of("timeout", "statement_timeout", "warn_after", "shutdown_timeout")) {
             request.deadline(name).ifPresent(time -> application.properties("postbox.worker." + name + "=" + time));

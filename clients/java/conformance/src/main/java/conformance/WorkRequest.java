@@ -24,6 +24,10 @@ record WorkRequest(JsonNode request) {
         return request.path("until_empty").asBoolean();
     }
 
+    boolean declares() {
+        return request.path("declare").asBoolean();
+    }
+
     boolean hasCalls() {
         return request.path("without_transaction").asBoolean();
     }
