@@ -46,6 +46,11 @@ fn full_tier_release_0_4_typescript() {
 }
 
 #[test]
+fn full_tier_release_0_5_typescript() {
+    runs_unchanged("typescript", "0_5");
+}
+
+#[test]
 fn full_tier_release_0_3_python() {
     runs_unchanged("python", "0_3");
 }
@@ -53,6 +58,11 @@ fn full_tier_release_0_3_python() {
 #[test]
 fn full_tier_release_0_4_python() {
     runs_unchanged("python", "0_4");
+}
+
+#[test]
+fn full_tier_release_0_5_python() {
+    runs_unchanged("python", "0_5");
 }
 
 #[test]
@@ -66,6 +76,11 @@ fn full_tier_release_0_4_go() {
 }
 
 #[test]
+fn full_tier_release_0_5_go() {
+    runs_unchanged("go", "0_5");
+}
+
+#[test]
 fn full_tier_release_0_3_java() {
     runs_unchanged("java", "0_3");
 }
@@ -73,4 +88,9 @@ fn full_tier_release_0_3_java() {
 #[test]
 fn full_tier_release_0_4_java() {
     runs_unchanged("java", "0_4");
+}
+
+#[test]
+fn full_tier_release_0_5_java() {
+    runs_unchanged("java", "0_5");
 }
