@@ -20,6 +20,7 @@ const EXAMPLES: &str = "Examples:
   cargo x test --servers --install          Install the servers, and test every connector and library
   cargo x test --full                       Add long fault scenarios, more server versions, examples and crash runs
   cargo x test --only nats                  Run one part of the full tier
+  cargo x test --only nats/crash            Run one step of a part, or one release check such as release/semver
   cargo x test --release-checks             Test the packages, the installations and the API's compatibility
   cargo x test --full -- upgrade            Run only the tests that match `upgrade`
   cargo x sim --seeds 20000                 Simulate the engine under 20,000 fault schedules
@@ -44,7 +45,11 @@ enum Task {
     /// Run a test tier, by default the one that needs no server
     Test(tiers::Options),
     /// List the parts of the full tier, as a JSON array
-    Parts,
+    Parts {
+        /// List the single steps and release checks instead, which `test --only` also accepts
+        #[arg(long)]
+        steps: bool,
+    },
     /// Simulate the engine under seeded fault schedules, in virtual time
     Sim {
         /// Number of seeds to run [default: 1000, or 1 with --seed]
@@ -104,8 +109,9 @@ fn run(task: Task) -> Result<()> {
         Task::Installation(_) => in_harness(Level::Release),
         Task::Dist(options) => dist::run(&options),
         Task::Semver => semver::check().map(|()| println!("{}", json!({ "compatible": true }))),
-        Task::Parts => {
-            println!("{}", json!(tiers::part_names()));
+        Task::Parts { steps } => {
+            let names = if steps { json!(tiers::step_names()) } else { json!(tiers::part_names()) };
+            println!("{names}");
             Ok(())
         }
         Task::Version { new } => version::run(new.as_deref()),

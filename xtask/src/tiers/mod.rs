@@ -7,18 +7,20 @@ mod basic;
 mod parts;
 mod report;
 mod runner;
+mod selection;
 mod steps;
 
+use crate::shell;
 use crate::tools::{self, Level};
-use crate::{lean, semver, shell};
 use anyhow::Result;
-use clap::builder::PossibleValuesParser;
-use parts::{PARTS, Part};
+use parts::{PARTS, RELEASE};
 use report::Report;
 use runner::{Profile, Tests};
+use selection::Selection;
 use std::process::Command;
 
 pub use parts::harness_runs;
+pub(crate) use selection::step_names;
 
 const FULL_TIER: &str =
     "long fault scenarios, examples and other server versions. Run `cargo x test --full`, or one part with `--only`";
@@ -34,9 +36,9 @@ pub(crate) struct Options {
     /// Run the full tier: all tests on all server versions, examples, crash runs and small benchmarks
     #[arg(long, group = "tier")]
     full: bool,
-    /// Run these parts of the full tier. All parts together are the full tier
-    #[arg(long, value_name = "PARTS", group = "tier", conflicts_with = "arguments", value_delimiter = ',')]
-    #[arg(value_parser = PossibleValuesParser::new(part_names()))]
+    /// Run these parts of the full tier, or single steps and release checks, such as kafka,nats/crash,release/semver
+    #[arg(long, value_name = "NAMES", group = "tier", conflicts_with = "arguments", value_delimiter = ',')]
+    #[arg(value_parser = selection::known_name)]
     only: Vec<String>,
     /// Test the packages, the installations, the optimized builds and the API's compatibility
     #[arg(long, group = "tier", conflicts_with = "arguments")]
@@ -50,18 +52,20 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// The nextest profile. Only the tiers with servers use it, so the absence of `--servers` means `--full` or `--only`.
-    fn profile(&self) -> Profile {
-        match (self.servers, self.conformance) {
-            (true, true) => Profile::Conformance,
-            (true, false) => Profile::Servers,
-            (false, _) => Profile::Full,
+    /// The parts and steps of `--full`, `--only` or `--release-checks`.
+    fn selection(&self) -> Selection {
+        if self.full {
+            Selection::of(&part_names())
+        } else if self.release_checks {
+            Selection::of(&[RELEASE.name])
+        } else {
+            Selection::of(&self.only)
         }
     }
 
     /// The chosen tier, as the set of system packages that it needs. `Build` is the basic tier.
     fn level(&self) -> Level {
-        if self.release_checks {
+        if self.selection().has_release_check {
             Level::Release
         } else if self.full || !self.only.is_empty() {
             Level::Full
@@ -89,66 +93,58 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     let mut report = Report::start();
     match level {
         Level::Build => basic::run(&options.arguments, &mut report)?,
-        Level::Servers | Level::Full => with_servers(options, &mut report),
-        Level::Release => release_checks(&mut report),
+        Level::Servers if options.conformance => run_profile(Profile::Conformance, &options.arguments, &mut report),
+        Level::Servers => run_profile(Profile::Servers, &options.arguments, &mut report),
+        Level::Full if !options.arguments.is_empty() => run_profile(Profile::Full, &options.arguments, &mut report),
+        Level::Full | Level::Release => run_selection(&options.selection(), &mut report),
     }
 
+    if options.conformance {
+        report.left_out("the other end-to-end tests. Run `cargo x test --servers`");
+    }
     if matches!(level, Level::Build | Level::Servers) {
         report.left_out(FULL_TIER);
     }
     report.finish()
 }
 
-fn with_servers(options: &Options, report: &mut Report) {
-    report.step("build", || options.profile().build());
+/// Runs the tests of a profile, or those of them that nextest's `arguments` select.
+fn run_profile(profile: Profile, arguments: &[String], report: &mut Report) {
+    report.step("build", runner::build);
     if report.has_failed() {
         return;
     }
 
-    if !options.arguments.is_empty() {
-        report.tests("tests", || Tests::new(options.profile(), &options.arguments));
-        return;
+    // A few selected tests download only the servers that they use.
+    if arguments.is_empty() {
+        report.step("server downloads", || shell::run(harness("download-servers")));
     }
+    report.tests("tests", || Tests::new(profile, arguments));
 
-    report.step("server downloads", || shell::run(harness("download-servers")));
-    if options.servers {
-        report.tests("tests", || Tests::new(options.profile(), &[]));
+    if arguments.is_empty() && matches!(profile, Profile::Servers) {
         report.tests("documentation tests", || Ok(Tests::documentation()));
-        // This profile does not build the simulator, which is slow to compile and uses no server.
-        report.left_out("the engine and the simulator. Run `cargo x test`");
-        if options.conformance {
-            report.left_out("the other end-to-end tests. Run `cargo x test --servers`");
-        }
-    } else {
-        let is_selected = |part: &&Part| options.full || options.only.iter().any(|name| name == part.name);
-        run_parts(&Vec::from_iter(PARTS.iter().filter(is_selected)), report);
     }
 }
 
-/// Runs the tests of all these parts in one nextest run, and then each part's other steps.
-fn run_parts(parts: &[&Part], report: &mut Report) {
-    if let Some(filterset) = parts::filterset(parts) {
+/// Runs the tests of all selected parts in one nextest run, and then the other steps.
+fn run_selection(selection: &Selection, report: &mut Report) {
+    if selection.needs_test_build() {
+        report.step("build", runner::build);
+        if report.has_failed() {
+            return;
+        }
+        report.step("server downloads", || shell::run(harness("download-servers")));
+    }
+
+    if let Some(filterset) = parts::filterset(&selection.tested) {
         report.tests("tests", || Tests::new(Profile::Full, &["--filterset".into(), filterset]));
     }
-
-    for step in parts.iter().flat_map(|part| part.steps) {
-        step.run(report);
+    for (name, step) in &selection.steps {
+        step.run(name, report);
     }
 }
 
-fn release_checks(report: &mut Report) {
-    report.step("API compatibility", semver::check);
-    report.tests("the releases' library tests", || {
-        Profile::Full.build()?;
-        Tests::new(Profile::Full, &["each_releases_tests_pass".into()])
-    });
-    report.step("optimized simulator", || shell::run(shell::cargo(&["x", "sim", "--seeds", "5000"])));
-    // This checks that the Cargo feature `full`, which users install, contains every sink.
-    report.step("packaged build", lean::check_full);
-    report.step("installations", || shell::run(shell::cargo(&["x", "installation"])));
-}
-
-/// A command of the harness, which [`Profile::build`] has built.
+/// A command of the harness, which [`runner::build`] has built.
 fn harness(line: &str) -> Command {
     let program = shell::target().join("debug/xtask-harness");
     shell::command_in(&shell::root(), program, &Vec::from_iter(line.split(' ')))

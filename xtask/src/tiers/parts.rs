@@ -4,8 +4,8 @@
 //! A part has the folder of end-to-end tests with its name, if there is one. A test may be in several parts, and one that no
 //! part selects is in [`REST`].
 //!
-//! `Part::new` takes the name, the words that select more tests, and the steps that follow the tests. `Harness` runs a
-//! `cargo x` command, and `OnMysql` repeats some of MariaDB's tests on MySQL.
+//! `Part::new` takes the name, the words that select more tests, and the steps that follow the tests. `Harness` names a
+//! step that runs a `cargo x` command, and `OnMysql` repeats some of MariaDB's tests on the newest MySQL.
 
 use super::steps::Step::{self, Harness, OnMysql};
 use crate::shell;
@@ -34,6 +34,10 @@ impl Part {
         Part { filterset: Some(filterset), ..self }
     }
 
+    pub(super) fn has_tests(&self) -> bool {
+        self.selectors().next().is_some()
+    }
+
     /// One filterset for each way in which the part names tests.
     fn selectors(&self) -> impl Iterator<Item = String> {
         let has_folder = shell::root().join(END_TO_END_TESTS).join(self.name).is_dir();
@@ -49,54 +53,70 @@ pub(super) const PARTS: &[Part] = &[
     Part::new(
         "postgres",
         &["postgres", "postgresql"],
-        &[Harness("crash --kills 20"), Harness("crash --database --kills 3"), Harness("crash --failover --kills 3")],
+        &[
+            Harness("crash", "crash --kills 20"),
+            Harness("database-crash", "crash --database --kills 3"),
+            Harness("failover", "crash --failover --kills 3"),
+        ],
     ),
-    Part::new("sqlite", &["sqlite", "rusqlite"], &[Harness("crash --matrix /sqlite/kafka")]),
+    Part::new("sqlite", &["sqlite", "rusqlite"], &[Harness("matrix", "crash --matrix /sqlite/kafka")]),
     Part::new(
         "mysql",
         &["mysql", "mariadb"],
         &[
             // The parts `receive` and `postbox` have their own runs on MySQL, for the queue and the Rust library.
             OnMysql("test(mysql) - test(receive::) - test(libraries::)"),
-            Harness("crash --kills 3 --source mysql,mysql-table,mysql-table-delete"),
+            Harness("crash", "crash --kills 3 --source mysql,mysql-table,mysql-table-delete"),
         ],
     ),
     Part::new(
         "table",
         &["table"],
-        &[Harness("crash --kills 3 --source table,table-sequence,table-timestamp,table-delete")],
+        &[Harness("crash", "crash --kills 3 --source table,table-sequence,table-timestamp,table-delete")],
     ),
-    Part::new("event-store", &["event_store"], &[Harness("crash --kills 3 --source event-store")]),
-    Part::new("wal", &["wal", "debezium"], &[Harness("crash --kills 3 --source wal,wal-messages,wal-retained")]),
-    Part::new("dynamodb", &["dynamodb"], &[Harness("crash --kills 3 --source dynamodb")]),
-    Part::new("mongodb", &["mongodb"], &[Harness("crash --kills 3 --source mongodb")]),
+    Part::new("event-store", &["event_store"], &[Harness("crash", "crash --kills 3 --source event-store")]),
+    Part::new(
+        "wal",
+        &["wal", "debezium"],
+        &[Harness("crash", "crash --kills 3 --source wal,wal-messages,wal-retained")],
+    ),
+    Part::new("dynamodb", &["dynamodb"], &[Harness("crash", "crash --kills 3 --source dynamodb")]),
+    Part::new("mongodb", &["mongodb"], &[Harness("crash", "crash --kills 3 --source mongodb")]),
     // Sinks.
-    Part::new("kafka", &["kafka"], &[Harness("crash --broker --kills 2"), Harness("crash --matrix /postgres/kafka")]),
-    Part::new("webhook", &["webhook"], &[Harness("crash --matrix /postgres/webhook")]),
-    Part::new("stdout", &["stdout"], &[Harness("crash --matrix /postgres/stdout")]),
-    Part::new("rabbitmq", &["rabbitmq"], &[Harness("crash --kills 5 --sink rabbitmq")]),
-    Part::new("amqp", &["amqp"], &[Harness("crash --kills 5 --sink amqp")]),
-    Part::new("pubsub", &["pubsub"], &[Harness("crash --kills 5 --sink pubsub")]),
-    Part::new("sqs", &["sqs", "aws"], &[Harness("crash --kills 5 --sink sqs")]),
-    Part::new("sns", &["sns", "aws"], &[Harness("crash --kills 5 --sink sns")]),
-    Part::new("eventbridge", &["eventbridge", "aws"], &[Harness("crash --kills 5 --sink eventbridge")]),
-    Part::new("nats", &["nats"], &[Harness("crash --kills 5 --sink nats")]),
-    Part::new("redis", &["redis"], &[Harness("crash --kills 5 --sink redis")]),
-    Part::new("postgres-sink", &["postgres_sink", "brokers::postgres"], &[Harness("crash --kills 5 --sink postgres")])
-        .and("package(=postbox-sinks) & test(postgres)"),
+    Part::new(
+        "kafka",
+        &["kafka"],
+        &[Harness("crash", "crash --broker --kills 2"), Harness("matrix", "crash --matrix /postgres/kafka")],
+    ),
+    Part::new("webhook", &["webhook"], &[Harness("matrix", "crash --matrix /postgres/webhook")]),
+    Part::new("stdout", &["stdout"], &[Harness("matrix", "crash --matrix /postgres/stdout")]),
+    Part::new("rabbitmq", &["rabbitmq"], &[Harness("crash", "crash --kills 5 --sink rabbitmq")]),
+    Part::new("amqp", &["amqp"], &[Harness("crash", "crash --kills 5 --sink amqp")]),
+    Part::new("pubsub", &["pubsub"], &[Harness("crash", "crash --kills 5 --sink pubsub")]),
+    Part::new("sqs", &["sqs", "aws"], &[Harness("crash", "crash --kills 5 --sink sqs")]),
+    Part::new("sns", &["sns", "aws"], &[Harness("crash", "crash --kills 5 --sink sns")]),
+    Part::new("eventbridge", &["eventbridge", "aws"], &[Harness("crash", "crash --kills 5 --sink eventbridge")]),
+    Part::new("nats", &["nats"], &[Harness("crash", "crash --kills 5 --sink nats")]),
+    Part::new("redis", &["redis"], &[Harness("crash", "crash --kills 5 --sink redis")]),
+    Part::new(
+        "postgres-sink",
+        &["postgres_sink", "brokers::postgres"],
+        &[Harness("crash", "crash --kills 5 --sink postgres")],
+    )
+    .and("package(=postbox-sinks) & test(postgres)"),
     Part::new("registry", &["registry"], &[]).and("package(=postbox-sinks) & test(schemas::)"),
     // Consumers.
     Part::new(
         "receive",
         &["receive", "version_4"],
-        &[OnMysql("test(mysql) & test(receive::)"), Harness("crash --kills 3 --receive all")],
+        &[OnMysql("test(mysql) & test(receive::)"), Harness("crash", "crash --kills 3 --receive all")],
     ),
     Part::new("deploys", &[], &[]),
     Part::new("diagnostics", &[], &[]),
     Part::new("ageing", &[], &[]),
-    Part::new("ordering", &[], &[Harness("bench commit-order --small")]),
+    Part::new("ordering", &[], &[Harness("commit-order", "bench commit-order --small")]),
     Part::new("cheap", &[], &[]),
-    Part::new("pooler", &["pooler"], &[Harness("crash --pooler --kills 20")]),
+    Part::new("pooler", &["pooler"], &[Harness("crash", "crash --pooler --kills 20")]),
     // Libraries.
     Part::new("libraries", &[], &[]),
     Part::new("postbox", &["rust_crate"], &[OnMysql("test(rust_crate::) & test(mysql)")])
@@ -120,7 +140,10 @@ pub(super) const PARTS: &[Part] = &[
     Part::new(
         "tenants",
         &["tenants", "tenant"],
-        &[Harness("crash --tenants 50 --kills 20"), Harness("crash --tenants 10 --kills 3 --source mysql")],
+        &[
+            Harness("crash", "crash --tenants 50 --kills 20"),
+            Harness("mysql-crash", "crash --tenants 10 --kills 3 --source mysql"),
+        ],
     ),
     Part::new("init", &[], &[]),
     Part::new("examples", &[], &[]),
@@ -129,20 +152,38 @@ pub(super) const PARTS: &[Part] = &[
         &[],
         &[
             Step::AuditedBenchmarks,
-            Harness("bench sinks --small"),
-            Harness("bench mongodb --small"),
-            Harness("bench receive --small"),
-            Harness("bench workers --small"),
-            Harness("bench orders --small"),
-            Harness("bench reconcile --small"),
-            Harness("bench end-to-end --small"),
-            Harness("bench polling --small"),
-            Harness("bench operations --small"),
-            Harness("bench tenants --small"),
+            Harness("sinks", "bench sinks --small"),
+            Harness("mongodb", "bench mongodb --small"),
+            Harness("receive", "bench receive --small"),
+            Harness("workers", "bench workers --small"),
+            Harness("orders", "bench orders --small"),
+            Harness("reconcile", "bench reconcile --small"),
+            Harness("end-to-end", "bench end-to-end --small"),
+            Harness("polling", "bench polling --small"),
+            Harness("operations", "bench operations --small"),
+            Harness("tenants", "bench tenants --small"),
         ],
     ),
-    Part::new("builds", &[], &[Step::Readme, Step::Documentation, Step::LeanBuilds]),
+    Part::new(
+        "builds",
+        &[],
+        &[
+            Step::Readme,
+            Step::BareMachine,
+            Step::DefaultLints,
+            Step::DocumentationTests,
+            Step::Rustdoc,
+            Step::LeanBuilds,
+        ],
+    ),
 ];
+
+/// The release checks. `--only` selects them like a part, but they are not in the full tier.
+pub(super) static RELEASE: Part = Part::new(
+    "release",
+    &[],
+    &[Step::Semver, Step::ReleasedLibraries, Step::OptimizedSimulation, Step::PackagedBuild, Step::Installations],
+);
 
 /// The nextest filterset for all tests of these parts, unless they have none.
 pub(super) fn filterset(parts: &[&Part]) -> Option<String> {
@@ -159,7 +200,7 @@ pub(super) fn filterset(parts: &[&Part]) -> Option<String> {
 /// The full tier's harness commands. The harness tests that they are valid, and cover every connector.
 pub fn harness_runs() -> Vec<&'static str> {
     let steps = PARTS.iter().flat_map(|part| part.steps);
-    steps.filter_map(|step| if let Harness(line) = step { Some(*line) } else { None }).collect()
+    steps.filter_map(|step| if let Harness(_, line) = step { Some(*line) } else { None }).collect()
 }
 
 #[cfg(test)]

@@ -15,6 +15,16 @@ const TIER_VARIABLE: &str = "TEST_TIER";
 /// Most tests spend most of their time waiting for servers, leases and timeouts. A test group limits the others.
 const THREADS_PER_CORE: usize = 4;
 
+/// Cargo's options for the one build that all profiles share.
+const PACKAGES: [&str; 2] = ["--workspace", "--all-features"];
+
+/// Builds the tests, and the examples and binaries that they run.
+pub(super) fn build() -> Result<()> {
+    let mut cargo = shell::cargo(&["build", "--bins", "--examples", "--tests"]);
+    cargo.args(PACKAGES);
+    shell::run(cargo)
+}
+
 /// A profile in `.config/nextest.toml`, and the server versions that its tests cover.
 #[derive(Clone, Copy)]
 pub(super) enum Profile {
@@ -24,21 +34,6 @@ pub(super) enum Profile {
 }
 
 impl Profile {
-    /// Cargo's options for the profile's build. The simulator is slow to compile, and has no features or servers.
-    fn packages(self) -> &'static [&'static str] {
-        match self {
-            Profile::Conformance | Profile::Servers => &["--workspace", "--all-features", "--exclude=postbox-sim"],
-            Profile::Full => &["--workspace", "--all-features"],
-        }
-    }
-
-    /// Builds the tests, and the examples and binaries that they run.
-    pub(super) fn build(self) -> Result<()> {
-        let mut cargo = shell::cargo(&["build", "--bins", "--examples", "--tests"]);
-        cargo.args(self.packages());
-        shell::run(cargo)
-    }
-
     fn name(self) -> &'static str {
         match self {
             Profile::Conformance => "conformance",
@@ -66,7 +61,7 @@ impl Tests {
     /// same variables as the tests, and stop with them.
     pub(super) fn new(profile: Profile, arguments: &[String]) -> Result<Tests> {
         let mut command = super::harness("with-shared-servers --");
-        command.arg(program()?).args(["nextest", "run", "--profile", profile.name()]).args(profile.packages());
+        command.arg(program()?).args(["nextest", "run", "--profile", profile.name()]).args(PACKAGES);
         command.args(["--color=never", "--show-progress=counter"]).args(arguments).env(TIER_VARIABLE, profile.name());
         if std::env::var_os("NEXTEST_TEST_THREADS").is_none() {
             let cores = std::thread::available_parallelism().map_or(1, usize::from);
@@ -78,7 +73,7 @@ impl Tests {
     /// The examples in documentation comments, which nextest does not run.
     pub(super) fn documentation() -> Tests {
         let mut cargo = shell::cargo(&["test", "--no-fail-fast", "--doc"]);
-        cargo.args(Profile::Servers.packages());
+        cargo.args(PACKAGES);
         Tests(cargo)
     }
 
