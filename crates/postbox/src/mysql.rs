@@ -1,4 +1,4 @@
-//! The outbox on MySQL 8 and MariaDB 10.6 or later, for sqlx 0.9 (Cargo feature `sqlx-mysql`). Every call runs in the
+//! The outbox on MySQL and MariaDB, for sqlx 0.9 (Cargo feature `sqlx-mysql`). Every call runs in the
 //! caller's transaction. This module never connects, begins, commits or retries.
 //!
 //! MySQL's default login method, `caching_sha2_password`, needs TLS or RSA. Enable one of sqlx's TLS features, such as

@@ -89,15 +89,15 @@ pub const SQLITE: &[Part] = &[
     part!("audit", 1 => "sqlite/audit/0001.sql"),
 ];
 
-/// The parts for MySQL 8.0, MariaDB 10.6 and later: inbox, idempotent requests, outbox and receive queue. The queue
-/// needs the inbox.
+/// The parts for MySQL and MariaDB: inbox, idempotent requests, outbox and receive queue. The queue needs the inbox.
 pub const MYSQL: &[Part] = &[
     part!("inbox", 1 => "mysql/inbox/0001.sql", 2 => "mysql/inbox/0002.sql", 3 => "mysql/inbox/0003.sql",
         4 => "mysql/inbox/0004.sql"),
     part!("requests", 1 => "mysql/requests/0001.sql"),
     part!("outbox", 1 => "mysql/outbox/0001.sql", 2 => "mysql/outbox/0002.sql"),
     part!("queue", 1 => "mysql/queue/0001.sql", 2 => "mysql/queue/0002.sql", 3 => "mysql/queue/0003.sql",
-        4 => "mysql/queue/0004.sql", 5 => "mysql/queue/0005.sql", 6 => "mysql/queue/0006.sql"),
+        4 => "mysql/queue/0004.sql", 5 => "mysql/queue/0005.sql", 6 => "mysql/queue/0006.sql",
+        7 => "mysql/queue/0007.sql"),
 ];
 
 /// Quotes `name` as a SQL identifier, preserving quotes, spaces and upper-case letters.

@@ -110,6 +110,12 @@ impl Queue {
         if self.dialect == Dialect::MySql && (version::WORKERS..version::MYSQL_RETRY_POLICY).contains(&installed) {
             warnings.push(warning("warning: in this version of the queue, take() cannot end the leases of dispatch()"));
         }
+        if self.dialect == Dialect::MySql && (version::WORKERS..version::MYSQL_DEFAULTS).contains(&installed) {
+            warnings.push(warning(
+                "warning: in this version of the queue, a worker without autocommit cannot record a failure on MySQL, \
+                 and a declaration lets events overtake a dead one on MariaDB",
+            ));
+        }
         if self.dialect == Dialect::Postgres && installed < version::POSTGRES_REPORTS {
             warnings.push(warning("warning: this version of the queue cannot run handlers without a transaction"));
         }

@@ -71,6 +71,8 @@ pub(crate) mod version {
     pub(crate) const DECLARATIONS: i32 = 5;
     /// `take` and `dispatch` end each other's leases, as they always have on PostgreSQL.
     pub(super) const MYSQL_RETRY_POLICY: i32 = 6;
+    /// A failure is recorded without autocommit on MySQL, and a declaration keeps the default policy on MariaDB.
+    pub(super) const MYSQL_DEFAULTS: i32 = 7;
     /// `dispatch_leases`, which MySQL gets together with the declarations.
     pub(super) const POSTGRES_REPORTS: i32 = 6;
     /// Workers wait in a copy of the database.

@@ -15,7 +15,7 @@ pub const MYSQL_VERSION: &str = "8.4";
 const INSTALL_HINT: &str = "if MariaDB is not installed, run `apt-get install mariadb-server`";
 
 /// No test crashes a shared server, so its commits need not wait for the disk.
-const WITHOUT_FLUSHES: &[&str] = &["--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--innodb-doublewrite=0"];
+const WITHOUT_FLUSHES: &[&str] = &["--innodb-flush-method=nosync", "--sync-binlog=0", "--innodb-doublewrite=0"];
 
 pub(crate) static SHARED: Shared = Shared::new("MariaDB", || Ok(MariaDb::start_with(WITHOUT_FLUSHES)?.share()));
 

@@ -264,7 +264,7 @@ pub(super) fn check_version(version: &str) -> Result<(), SourceError> {
 
     if (major, minor) < oldest_supported {
         return Err(refused(format!(
-            "server version {version} is not supported; hint: upgrade to MySQL 8.0, MariaDB 10.6 or later"
+            "server version {version} is not supported; hint: upgrade to MySQL 8.4, MariaDB 10.11 or later"
         )));
     }
     Ok(())

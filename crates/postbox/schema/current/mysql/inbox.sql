@@ -1,4 +1,4 @@
--- The inbox on MySQL 8.0, MariaDB 10.6 and later. It lets a consumer apply each event once.
+-- The inbox on MySQL and MariaDB. It lets a consumer apply each event once.
 --
 -- A consumer calls one of the accept functions in the transaction that applies the event, so that the record and the
 -- effect commit together. Call them with SELECT, because DO suppresses their errors.

@@ -1,4 +1,4 @@
--- Idempotent requests on MySQL 8.0, MariaDB 10.6 and later. A request takes effect once, and a client that repeats it
+-- Idempotent requests on MySQL and MariaDB. A request takes effect once, and a client that repeats it
 -- gets the stored response, which is called its receipt.
 --
 -- A service calls begin_request() first in the request's transaction, and finish_request() last. The effect and the

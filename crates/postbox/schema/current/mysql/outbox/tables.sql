@@ -1,4 +1,4 @@
--- The outbox on MySQL 8.0.16, MariaDB 10.6 and later. The relay keeps its leases and held events in the side tables.
+-- The outbox on MySQL and MariaDB. The relay keeps its leases and held events in the side tables.
 --
 -- The outbox has no triggers or stored functions, because managed servers with a binary log refuse to create them.
 

@@ -124,12 +124,17 @@ declaring: BEGIN
     CALL {schema}.subscribe(name);
   END IF;
 
+  -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
   UPDATE {schema}.queue_consumer c
   SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
     c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
     c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
     c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
-    c.dead_blocks = coalesce(json_contains(given, 'true', '$.dead_blocks'), c.dead_blocks)
+    c.dead_blocks = IF(
+      json_contains_path(given, 'one', '$.dead_blocks'),
+      json_contains(given, 'true', '$.dead_blocks'),
+      c.dead_blocks
+    )
   WHERE c.consumer = who;
 
   -- A worker has 15 seconds for its first heartbeat.

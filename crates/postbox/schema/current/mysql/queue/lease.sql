@@ -119,6 +119,8 @@ CREATE PROCEDURE {schema}.end_lease(
 MODIFIES SQL DATA
 SQL SECURITY INVOKER
 ending: BEGIN
+  -- Without autocommit, MySQL opens a transaction for a stored function in the arguments of a CALL.
+  DECLARE lease_id binary(16) DEFAULT {schema}.id_of(lease);
   DECLARE holder bigint unsigned;
   DECLARE tries int DEFAULT 0;
   DECLARE CONTINUE HANDLER FOR 1094 BEGIN END;  -- the connection ended just before the KILL
@@ -132,7 +134,7 @@ ending: BEGIN
 
   -- Wait for one second before the KILL, and two more for the rollback.
   WHILE tries < 60 DO
-    CALL {schema}.queue_try_end({schema}.id_of(lease), outcome, reason, seconds, holder);
+    CALL {schema}.queue_try_end(lease_id, outcome, reason, seconds, holder);
 
     IF holder IS NULL THEN
       LEAVE ending;

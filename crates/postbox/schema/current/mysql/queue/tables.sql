@@ -1,4 +1,4 @@
--- The receive queue on MySQL 8.0, MariaDB 10.6 and later. It needs the inbox.
+-- The receive queue on MySQL and MariaDB. It needs the inbox.
 --
 -- A receiver stores a consumer's events in `queue`. The events of one aggregate form a lane, and are applied in order.
 -- A worker leases the first events of some lanes, and its handler applies them in a transaction.
