@@ -7,6 +7,20 @@ import threading
 from typing import NamedTuple
 from urllib.parse import urlparse
 
+# The flag CLIENT_SSL, in the second byte of the capabilities in MySQL's greeting.
+OFFERS_TLS = 0x08
+# The connection's id, the start of the salt, a filler and the capabilities' first byte follow the server's version.
+BYTES_AFTER_VERSION = 4 + 8 + 1 + 1
+
+
+def read_mysql_greeting(server: socket.socket) -> bytes:
+    """Removes the offer of TLS. Many drivers accept it by default, and the proxy could then read no statement."""
+    header = server.recv(4, socket.MSG_WAITALL)
+    greeting = bytearray(server.recv(int.from_bytes(header[:3], "little"), socket.MSG_WAITALL))
+
+    greeting[greeting.index(0) + 1 + BYTES_AFTER_VERSION] &= ~OFFERS_TLS
+    return header + greeting
+
 
 class Cue(NamedTuple):
     """The client's message that comes `offset` messages after a connection's first one with `marker`."""
@@ -40,6 +54,8 @@ class Proxy:
         with client, server, contextlib.suppress(ConnectionError):
             for end in [client, server]:
                 end.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if self.server.scheme == "mysql":
+                client.sendall(read_mysql_greeting(server))
             self.forward(client, server)
 
     def forward(self, client, server):
