@@ -142,10 +142,20 @@ impl Database {
         assert_eq!(self.sum("duplicates"), messages - events);
     }
 
+    /// Calls `declare_consumer`. `options` is a JSON object.
+    pub(super) fn declare(&self, consumer: &str, options: &str) {
+        let call = if self.is_mysql { "CALL" } else { "SELECT" };
+        self.sql(&format!("{call} postbox.declare_consumer('{consumer}', '{options}')"));
+    }
+
     pub(super) fn take(&self, consumer: &str) -> Vec<Taken> {
+        self.take_up_to(consumer, 100)
+    }
+
+    pub(super) fn take_up_to(&self, consumer: &str, events_max: u32) -> Vec<Taken> {
         // With `escape`, PostgreSQL prints the payload as text instead of hexadecimal digits.
         let call = if self.is_mysql { "CALL" } else { "SET bytea_output = 'escape'; SELECT * FROM" };
-        let rows = self.sql(&format!("{call} postbox.take('{consumer}', 100)"));
+        let rows = self.sql(&format!("{call} postbox.take('{consumer}', {events_max})"));
 
         rows.into_iter().map(Taken::from_row).collect()
     }

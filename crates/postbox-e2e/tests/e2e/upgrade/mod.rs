@@ -5,16 +5,18 @@
 //! migrations, and a step is one migration.
 
 mod database;
+mod deployment;
 mod fixture;
 mod kafka_topic;
 mod programs;
 mod version_2;
 mod version_3;
 mod version_4;
+mod version_5;
 
-use crate::support::harness::Folder;
-use crate::support::outbox::{Outbox, on_both_databases, payloads};
-use crate::support::postgres::{execute, fresh, refused};
+use crate::support::harness::{Folder, payloads, refused};
+use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::postgres::{execute, fresh};
 use crate::support::writer::Writer;
 use postbox::schema::{MYSQL, POSTGRES, Part, SQLITE};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};

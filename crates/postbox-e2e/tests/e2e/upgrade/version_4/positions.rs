@@ -8,9 +8,10 @@
 //! | CloudEvents | From `ce_source` and `ce_id` | `r1` | `r2` |
 //! | Another | From the position | `u1` | `u2` |
 
-use super::{VERSION, assert_queued_as_released, connect};
+use super::VERSION;
 use crate::support::harness::Folder;
 use crate::upgrade::database::Database;
+use crate::upgrade::deployment::{assert_queued_as_released, connect};
 use crate::upgrade::kafka_topic::{KafkaTopic, Position};
 use postbox_testkit::brokers::nats::Nats;
 use postbox_testkit::brokers::redis::{Redis, url};
@@ -38,7 +39,7 @@ fn continues(fixture: &str, database: &Database, connection: &str, migrate: bool
     // asserts that a worker then gets exactly the given events.
     database.receives(&folder, MESSAGES, EVENTS);
     // The rows must equal those that 0.4.0 stores for these events. `p1` is already applied, so its repeat is dropped.
-    assert_queued_as_released(database, fixture);
+    assert_queued_as_released(VERSION, database, fixture);
     database.applies("billing", &["a1", "a2", "p2", "r1", "r2", "u1", "u2"]);
 
     // A message that is read again is dropped only if its id is derived as 0.4.0 derived it.

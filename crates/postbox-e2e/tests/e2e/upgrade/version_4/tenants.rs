@@ -7,9 +7,10 @@
 //! | `d` | `dead`, `behind dead`, `pending behind dead` |
 //! | `p` | `pending` |
 
-use super::{VERSION, adopt, connect};
+use super::VERSION;
 use crate::support::harness::Folder;
 use crate::upgrade::database::Database;
+use crate::upgrade::deployment::{adopt, connect};
 use crate::upgrade::fixture::assert_includes;
 use serde_json::Value;
 

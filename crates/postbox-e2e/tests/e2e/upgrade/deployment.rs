@@ -1,0 +1,47 @@
+//! Runs today's binary on a restored database, as the deployment that follows an upgrade does.
+
+use super::database::Database;
+use super::fixture::{Version, adopt_baseline, adopt_outbox};
+use crate::support::harness::Folder;
+use crate::support::lease;
+
+/// Points a folder's commands to a restored database. The long retention keeps the fixture's old events from expiring.
+/// The lease outlasts every deadline, so a test cannot pass by waiting for it to expire.
+pub(super) fn connect(folder: Folder, database: &Database) -> Folder {
+    folder
+        .env("DATABASE_URL", &database.url)
+        .env("POSTBOX__SOURCE__SCHEMA", database.schema())
+        .env("POSTBOX__SOURCE__RETENTION", "3650d")
+        .env(lease::VARIABLE, lease::LONG)
+}
+
+/// A real upgrade keeps its tables, so this gives a source's stored state the identity of its restored table.
+///
+/// On MySQL, that identity is the table's creation time. On PostgreSQL, the outbox's cursor names its cluster and
+/// database, and another table's baseline has its object ids.
+pub(super) fn adopt(database: &Database, schema: &str, table: &str) {
+    let statement = if database.is_mysql {
+        format!(
+            "UPDATE {schema}.table_lease
+             SET baseline = json_replace(baseline, '$.structure.created', (
+               SELECT unix_timestamp(create_time)
+               FROM information_schema.tables
+               WHERE table_schema = '{schema}' AND table_name = '{table}'))"
+        )
+    } else if table == "outbox" {
+        adopt_outbox(schema)
+    } else {
+        adopt_baseline(schema, &format!("{schema}.{table}"))
+    };
+    database.sql(&statement);
+}
+
+/// The queues must have the ids, lanes, order and content that the release stores for the same events.
+pub(super) fn assert_queued_as_released(version: Version, database: &Database, fixture: &str) {
+    // Later versions use the queries of version 4.
+    let query = if database.is_mysql { "mysql-queued.sql" } else { "postgres-queued.sql" };
+    let queued = Vec::from_iter(database.sql(&Version(4).read(query)).iter().map(|row| row.join("\t")));
+    let released = version.read(&format!("{fixture}.tsv"));
+
+    assert_eq!(queued, Vec::from_iter(released.lines()));
+}
