@@ -1,18 +1,17 @@
 //! Tests a copy of a production database. `postbox rebase` lets the copy replace the original, and `postbox reset-copy`
 //! removes its inherited events, as a staging system needs.
 //!
-//! A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the
-//! applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL. `once(folder, code, count)` runs
-//! `postbox relay --once`, and asserts its exit code and the number of printed events. `follow_hint` runs the command that
-//! `postbox check` suggests for a problem, and asserts that the problem ends.
+//! A `DeploySite` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types
+//! of the applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL. `once(folder, code, count)`
+//! runs `postbox relay --once`, and asserts its exit code and the number of printed events. `follow_hint` runs the command
+//! that `postbox check` suggests for a problem, and asserts that the problem ends.
 
-use crate::deploys::Site;
-use crate::receive::{Server, on_both};
+use crate::deploys::DeploySite;
 use crate::relay::once::once;
-use crate::support::harness::{Folder, until};
+use crate::support::harness::{Folder, refused, until};
 use crate::support::hints::follow_hint;
-use crate::support::postgres::refused;
-use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use crate::support::site::{Server, Site, on_both};
+use postbox_testkit::services::{PgVersion, Postgres};
 use postbox_testkit::unique_name;
 
 on_both!(a_reset_copy_runs_only_its_own_events the_original_is_not_reset);
@@ -25,9 +24,9 @@ const WAITING: &str = "workers get no events";
 const WORKER: &str = "'billing', '00000000-0000-4000-8000-000000000001', 'web-1', 1, '{}', 1, 10";
 
 /// A site with a queued event, a pending one, a timer (a delayed event), and a position in a broker.
-fn production(server: Server) -> Site {
-    let site = Site::new(server);
-    std::fs::write(site.folder.file("postbox.toml"), CONFIG).unwrap();
+fn production(server: Server) -> DeploySite {
+    let site = DeploySite::new(server);
+    site.write_config(CONFIG);
     site.postbox("migrate");
 
     site.sql(
@@ -44,30 +43,24 @@ fn production(server: Server) -> Site {
 }
 
 /// Restores a dump into a new database.
-fn restore(original: &Site, options: &str) -> Site {
-    let server = original.server;
-    let url = match server {
-        Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
-        Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
-    };
-    let database = url.rsplit('/').next().unwrap().to_owned();
-    let schema = if server == Server::Postgres { "postbox" } else { &database }.to_owned();
-    let folder = Folder::with_config(CONFIG).env("DATABASE_URL", &url).env("POSTBOX__SOURCE__SCHEMA", &schema);
+fn restore(original: &DeploySite, options: &str) -> DeploySite {
+    let site = Site::new(original.server);
+    site.write_config(CONFIG);
 
-    let restored = folder.shell(&match server {
-        Server::Postgres => format!("pg_dump {options} '{}' | psql -qXv ON_ERROR_STOP=1 '{url}'", original.url),
-        Server::MySql => {
-            let login = format!("--no-defaults -h 127.0.0.1 -P {} -u root", MariaDb::shared().port());
-            // A pipe would deadlock, because the dump locks the server's routines while it writes them.
-            format!("mariadb-dump {login} {options} {} >dump && mariadb {login} {database} <dump", original.database)
-        }
+    let restored = site.folder.shell(&if site.server.is_postgres() {
+        format!("pg_dump {options} '{}' | psql -qXv ON_ERROR_STOP=1 '{}'", original.url, site.url)
+    } else {
+        let login = format!("--no-defaults -h 127.0.0.1 -P {} -u root", site.mysql().port());
+        let database = &site.database;
+        // A pipe would deadlock, because the dump locks the server's routines while it writes them.
+        format!("mariadb-dump {login} {options} {} >dump && mariadb {login} {database} <dump", original.database)
     });
     assert_eq!(restored.code, Some(0), "{restored:?}");
 
-    Site { folder, server, database, schema, url }
+    DeploySite { site }
 }
 
-fn counts(site: &Site) -> [usize; 3] {
+fn counts(site: &DeploySite) -> [usize; 3] {
     ["outbox", "queue", "queue_topic"].map(|table| site.sql(&format!("SELECT 1 FROM postbox.{table}")).len())
 }
 
@@ -118,7 +111,7 @@ fn workers_wait_for_a_cursor_of_another_cluster_or_a_later_time() {
 }
 
 /// The consumer `billing` in the site's database, fed by an outbox on SQLite.
-fn consumer_in(site: &Site) -> Folder {
+fn consumer_in(site: &DeploySite) -> Folder {
     let url = &site.url;
     Folder::with_config(&format!("source.url = 'sqlite:shop.db'\nsources.b.url = '{url}'\n{CONFIG}source = 'b'"))
 }
@@ -135,7 +128,7 @@ fn a_configuration_without_the_outbox_can_end_the_wait() {
 
 #[test]
 fn workers_continue_in_a_restored_database_that_only_consumes() {
-    let original = Site::new(Server::Postgres);
+    let original = DeploySite::new(Server::Postgres);
     let folder = consumer_in(&original);
     folder.ok(&["migrate"]);
     folder.ok(&["publish", "order", "1", "queued", "1"]);
@@ -157,14 +150,13 @@ fn workers_continue_in_a_restored_database_that_only_consumes() {
 #[test]
 fn the_clones_of_test_runners_work() {
     let server = Postgres::shared(PgVersion::installed());
-    let template = Site::new(Server::Postgres);
+    let template = DeploySite::new(Server::Postgres);
     let database = unique_name("clone");
     let create = format!("CREATE DATABASE {database} TEMPLATE {}", template.database);
     until("nobody is connected to the template", || server.execute("postgres", &create).is_ok());
 
-    let url = server.url(&database);
-    let folder = Folder::with_config(CONFIG).env("DATABASE_URL", &url);
-    let clone = Site { folder, database, url, ..template };
+    let clone = DeploySite { site: Site::existing(&database) };
+    clone.write_config(CONFIG);
 
     for site in [clone, restore(&production(Server::Postgres), "--schema-only")] {
         site.postbox("migrate");
@@ -179,7 +171,7 @@ fn a_reset_copy_runs_only_its_own_events(server: Server) {
     let copy = restore(&original, "");
     let mut reset = vec!["reset-copy", &copy.database, "--why=refresh"];
     // On MySQL, postbox cannot recognize a copy.
-    if server == Server::MySql {
+    if server.is_mysql() {
         reset.push("--unverified");
     }
 
@@ -191,7 +183,7 @@ fn a_reset_copy_runs_only_its_own_events(server: Server) {
 
     copy.folder.ok(&reset);
     assert_eq!([counts(&copy), counts(&original)], [[0, 0, 0], [3, 1, 1]]);
-    let leases = if server == Server::Postgres { "lease" } else { "table_lease" };
+    let leases = if server.is_postgres() { "lease" } else { "table_lease" };
     assert!(copy.sql(&format!("SELECT destinations FROM postbox.{leases}")).is_empty());
 
     copy.postbox("migrate");

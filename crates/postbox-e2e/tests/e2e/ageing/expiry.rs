@@ -2,13 +2,13 @@
 //!
 //! A consumer's horizon, in the table `inbox_horizon`, is the time of the newest id that has expired from its inbox.
 //!
-//! A receiver is the process that moves a broker's messages into a consumer's queue. A `Site` is a database with an outbox
-//! and a queue. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `on_both!` runs each
-//! function as a test on PostgreSQL and on MySQL.
+//! A receiver is the process that moves a broker's messages into a consumer's queue. A `DeploySite` is a database with an
+//! outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `on_both!` runs
+//! each function as a test on PostgreSQL and on MySQL.
 
-use crate::deploys::Site;
-use crate::receive::{Server, on_both};
+use crate::deploys::DeploySite;
 use crate::support::harness::{Folder, until};
+use crate::support::site::{Server, on_both};
 use postbox::schema::{MYSQL, POSTGRES, Part};
 use sqlx::{Connection, PgConnection, raw_sql};
 use std::time::Duration;
@@ -30,7 +30,7 @@ pub(super) const STORES: [(&str, &str); 5] = [
 ];
 
 /// Moves every stored time back.
-pub(super) fn pass_days(site: &Site, days: u32) {
+pub(super) fn pass_days(site: &DeploySite, days: u32) {
     let times = STORES.iter().chain(&[("inbox_horizon", "forgotten_until"), ("outbox", "created_at")]);
     let updates =
         times.map(|(table, time)| format!("UPDATE postbox.{table} SET {time} = {time} - INTERVAL '{days}' DAY;"));
@@ -39,16 +39,17 @@ pub(super) fn pass_days(site: &Site, days: u32) {
 }
 
 /// The number of rows in each of the [`STORES`].
-pub(super) fn sizes(site: &Site) -> Vec<u32> {
+pub(super) fn sizes(site: &DeploySite) -> Vec<u32> {
     let counts = STORES.map(|(table, _)| format!("(SELECT count(*) FROM postbox.{table})"));
     site.sql(&format!("SELECT {}", counts.join(", ")))[0].iter().map(|count| count.parse().unwrap()).collect()
 }
 
 /// Adds 2,500 ids of the consumer `search`, and as many responses. That is more than two batches.
-fn fill(site: &Site) {
-    let (id, now) = match site.server {
-        Server::Postgres => ("gen_random_uuid()", "now()"),
-        Server::MySql => ("unhex(replace(uuid(), '-', ''))", "utc_timestamp()"),
+fn fill(site: &DeploySite) {
+    let (id, now) = if site.server.is_postgres() {
+        ("gen_random_uuid()", "now()")
+    } else {
+        ("unhex(replace(uuid(), '-', ''))", "utc_timestamp()")
     };
     let numbers = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50)";
 
@@ -64,16 +65,16 @@ fn overdue_tables(report: &str) -> Vec<&str> {
     report.split("expiry is overdue: table ").skip(1).map(|rest| rest.split(' ').next().unwrap()).collect()
 }
 
-fn horizons(site: &Site) -> Vec<Vec<String>> {
+fn horizons(site: &DeploySite) -> Vec<Vec<String>> {
     site.sql("SELECT consumer, forgotten_until FROM postbox.inbox_horizon ORDER BY 1")
 }
 
-fn newest_ids(site: &Site) -> Vec<Vec<String>> {
+fn newest_ids(site: &DeploySite) -> Vec<Vec<String>> {
     site.sql("SELECT consumer, max(accepted_at) FROM postbox.inbox GROUP BY consumer ORDER BY 1")
 }
 
 /// Creates a user without privileges, and returns its name and its URL.
-fn new_user(site: &Site) -> (String, String) {
+fn new_user(site: &DeploySite) -> (String, String) {
     let user = postbox_testkit::unique_name("relay");
     site.sql(&format!("CREATE USER {user}"));
 
@@ -83,7 +84,7 @@ fn new_user(site: &Site) -> (String, String) {
 }
 
 fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let file = site.broker_file(&[("billing", "event_types = ['placed']\nretry.attempts_max = 1\nlease = '1h'")]);
     site.postbox("migrate requests");
 
@@ -130,7 +131,7 @@ fn a_receiver_expires_every_store_and_nothing_younger(server: Server) {
 
 /// The relay has the outbox's grants, and so may neither delete from the inbox nor change the queue.
 fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let (user, url) = new_user(&site);
     // This prints the grants for a writer and a relay. The user gets both.
     site.sql(&site.folder.ok(&["migrate", "--print", "--roles", &format!("{user},{user}")]).stdout);
@@ -139,7 +140,7 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
     // The expiry timer's interval is an eighth of the retention.
     let folder = Folder::with_config(&format!(
         "source = {{ url = '{url}', schema = '{}', retention = '8s' }}\nstream.main.sink = 'stdout'",
-        site.schema
+        site.schema()
     ));
     for hint in folder.run(&["check"]).stdout.split("turn event_scheduler on, or run ").skip(1) {
         site.sql(hint.lines().next().unwrap());
@@ -147,8 +148,8 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
     assert!(!folder.run(&["check"]).stdout.contains("may never expire"));
 
     // MySQL's scheduler is on by default, so `check` has asked for no grant there.
-    if server == Server::MySql && site.sql("SELECT @@event_scheduler") == [["ON"]] {
-        site.sql(&format!("GRANT EXECUTE ON {}.* TO {user}", site.schema));
+    if server.is_mysql() && site.sql("SELECT @@event_scheduler") == [["ON"]] {
+        site.sql(&format!("GRANT EXECUTE ON {}.* TO {user}", site.schema()));
     }
 
     let relay = folder.leading_relay();
@@ -165,18 +166,15 @@ fn a_relay_with_few_privileges_expires_on_a_timer(server: Server) {
 
 /// Relays do not expire an inbox whose schema has no horizon, because nobody could tell what they have deleted.
 fn an_older_inbox_expires_after_its_migration(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // Installs only the inbox (`POSTGRES[1]`, `MYSQL[0]`), from version 0 to version 2, which has no horizon.
-    site.sql(&match server {
-        Server::Postgres => {
-            let older = Part { steps: &POSTGRES[1].steps[..2], ..POSTGRES[1] };
-            let script = postbox_sources::postgres::migrate::script("postbox", &older, Duration::from_secs(60));
-            format!("DROP SCHEMA postbox CASCADE; COMMIT;\n{}", script.unwrap())
-        }
-        Server::MySql => {
-            let older = Part { steps: &MYSQL[0].steps[..2], ..MYSQL[0] };
-            format!("DROP DATABASE {};\n{}", site.database, postbox_sources::mysql::script(&site.database, &older, 0))
-        }
+    site.sql(&if server.is_postgres() {
+        let older = Part { steps: &POSTGRES[1].steps[..2], ..POSTGRES[1] };
+        let script = postbox_sources::postgres::migrate::script("postbox", &older, Duration::from_secs(60));
+        format!("DROP SCHEMA postbox CASCADE; COMMIT;\n{}", script.unwrap())
+    } else {
+        let older = Part { steps: &MYSQL[0].steps[..2], ..MYSQL[0] };
+        format!("DROP DATABASE {};\n{}", site.database, postbox_sources::mysql::script(&site.database, &older, 0))
     });
 
     site.postbox("migrate outbox requests");
@@ -200,13 +198,13 @@ fn an_older_inbox_expires_after_its_migration(server: Server) {
          FROM information_schema.table_privileges
          WHERE table_name = 'inbox_horizon' AND table_schema = '{}' AND grantee LIKE '%{user}%'
          ORDER BY 1",
-        site.schema
+        site.schema()
     ));
     assert_eq!(privileges, [["INSERT"], ["SELECT"]]);
 }
 
 fn forgetting_clears_one_consumers_horizon(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     site.sql(
         "SELECT postbox.accept_any('billing', 1), postbox.accept_any('search', 1);
          INSERT INTO postbox.inbox_horizon VALUES ('billing', '2020-01-01'), ('search', '2020-01-01')",
@@ -222,7 +220,7 @@ fn forgetting_clears_one_consumers_horizon(server: Server) {
 #[test]
 fn expiry_without_a_relay_records_the_horizon() {
     for alone in [false, true] {
-        let site = Site::new(Server::Postgres);
+        let site = DeploySite::new(Server::Postgres);
         site.postbox("migrate requests");
         fill(&site);
         site.sql("UPDATE postbox.inbox SET accepted_at = now() - interval '31 days' - random() * interval '1 day'");
@@ -238,7 +236,7 @@ fn expiry_without_a_relay_records_the_horizon() {
 
 #[test]
 fn an_open_transaction_that_has_moved_the_horizon_blocks_no_other() {
-    let site = Site::new(Server::Postgres);
+    let site = DeploySite::new(Server::Postgres);
     site.postbox("migrate requests");
     fill(&site);
     pass_days(&site, 31);

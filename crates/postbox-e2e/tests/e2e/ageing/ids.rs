@@ -2,12 +2,12 @@
 //! is still in the queue. The inbox stores a digest beside each id, which distinguishes such events from duplicates.
 //!
 //! A dead event has failed permanently. The SQL function `accept` records an id in the inbox, and returns whether it is new.
-//! A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the
-//! applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL.
+//! A `DeploySite` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types
+//! of the applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
-use crate::deploys::Site;
-use crate::receive::{Server, on_both};
+use crate::deploys::DeploySite;
 use crate::support::harness::until;
+use crate::support::site::{Server, on_both};
 use postbox_testkit::brokers::redis::{Redis, url};
 
 on_both!(
@@ -22,7 +22,7 @@ on_both!(
 const ID: &str = "0198c5a2-7b1e-4c3d-9f00-0123456789ab";
 
 /// Each event is a type, an aggregate id and a payload.
-fn publish_with_one_id(site: &Site, events: &[[&str; 3]]) {
+fn publish_with_one_id(site: &DeploySite, events: &[[&str; 3]]) {
     let row = |values: &[&str; 3]| format!("('{ID}', '{}', '{}')", site.database, values.join("', '"));
 
     site.sql(&format!(
@@ -33,7 +33,7 @@ fn publish_with_one_id(site: &Site, events: &[[&str; 3]]) {
 }
 
 /// Has the consumer receive such events from a broker, in one batch. MySQL's outbox would refuse the repeated id.
-fn receive_with_one_id(site: &Site, consumer: &str, events: &[[&str; 3]]) {
+fn receive_with_one_id(site: &DeploySite, consumer: &str, events: &[[&str; 3]]) {
     let mut broker = redis::Client::open(url(Redis::shared().unwrap().port)).unwrap().get_connection().unwrap();
     for [event_type, aggregate_id, payload] in events {
         let fields = format!(
@@ -54,7 +54,7 @@ fn receive_with_one_id(site: &Site, consumer: &str, events: &[[&str; 3]]) {
 
 #[test]
 fn an_id_collision_is_reported_on_postgres() {
-    let site = Site::new(Server::Postgres);
+    let site = DeploySite::new(Server::Postgres);
     let running = site.run("--consumer billing");
 
     publish_with_one_id(&site, &[["placed", "1", "1"]]);
@@ -69,7 +69,7 @@ fn an_id_collision_is_reported_on_postgres() {
 }
 
 fn another_event_with_a_known_id_is_dead_and_blocks_nothing(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     receive_with_one_id(&site, "old", &[["placed", "1", "1"]]);
     assert_eq!(site.apply("old"), "placed later");
 
@@ -85,7 +85,7 @@ fn another_event_with_a_known_id_is_dead_and_blocks_nothing(server: Server) {
 }
 
 fn an_id_collision_within_a_batch_is_detected(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // The digest covers the event type and the aggregate, but not the payload. So the second event is a collision, and
     // the third is a duplicate.
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["placed", "2", "1"], ["placed", "1", "2"]]);
@@ -95,7 +95,7 @@ fn an_id_collision_within_a_batch_is_detected(server: Server) {
 }
 
 fn a_row_without_a_digest_matches_any_event(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // `accept` gets only the id, and so stores no digest.
     site.sql(&format!("SELECT postbox.accept('billing', '{ID}')"));
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"], ["paid", "1", "1"]]);
@@ -104,7 +104,7 @@ fn a_row_without_a_digest_matches_any_event(server: Server) {
 }
 
 fn a_digest_outlasts_a_long_wait_in_the_queue(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // Imitates the inbox's retention, and removes the end marker so that the next batch can wait for its own.
     let forget = "DELETE FROM postbox.inbox; DELETE FROM postbox.queue WHERE event_type = 'later'";
     receive_with_one_id(&site, "billing", &[["placed", "1", "1"]]);
@@ -124,7 +124,7 @@ fn a_digest_outlasts_a_long_wait_in_the_queue(server: Server) {
 }
 
 /// Queues one event with the id [`ID`], and returns its lease.
-fn lease_one(site: &Site) -> String {
+fn lease_one(site: &DeploySite) -> String {
     publish_with_one_id(site, &[["placed", "1", "1"]]);
     site.run("--consumer billing").stop();
 
@@ -136,7 +136,7 @@ fn accept_sql() -> String {
 }
 
 fn a_handler_that_calls_accept_loses_no_event(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let lease = lease_one(&site);
     let accept = accept_sql();
 
@@ -145,7 +145,7 @@ fn a_handler_that_calls_accept_loses_no_event(server: Server) {
 
     // The id has been in the inbox since the event was queued. PostgreSQL lets the handler's first `accept` replace that
     // row. MySQL answers "duplicate", so the handler may have skipped its work, and the event is kept for a retry.
-    if server == Server::Postgres {
+    if server.is_postgres() {
         assert_eq!(answers[answers.len() - 2..], ["new", "duplicate"]);
     } else {
         assert!(site.postbox(&format!("trace {ID}")).contains("remove that call"));
@@ -159,7 +159,7 @@ fn a_handler_that_calls_accept_loses_no_event(server: Server) {
 
 /// The previous release of a service may still read the broker by itself.
 fn accept_outside_the_handler_refuses_a_queued_event(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     lease_one(&site);
 
     assert_eq!(site.sql(&accept_sql()), [["duplicate"]]);

@@ -5,12 +5,12 @@
 //! A replay sends published events again. Those from before the horizon are set aside, unless the operator consents to
 //! repeats.
 //!
-//! A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types of the
-//! applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL.
+//! A `DeploySite` is a database with an outbox and a queue. Its `apply` acts as a consumer's worker, and returns the types
+//! of the applied events. `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
-use crate::deploys::Site;
-use crate::receive::{Server, on_both};
+use crate::deploys::DeploySite;
 use crate::support::harness::until;
+use crate::support::site::{Server, on_both};
 use postbox::schema::{MYSQL, POSTGRES, Part};
 use std::time::Duration;
 
@@ -25,12 +25,12 @@ on_both!(
 );
 
 /// Publishes an event that was written 40 days ago, which is beyond the inbox's default retention of 30 days.
-fn publish_old(site: &Site, event_type: &str) {
+fn publish_old(site: &DeploySite, event_type: &str) {
     let seconds = jiff::Timestamp::now().as_second().unsigned_abs() - 40 * 86_400;
     let id = uuid::Uuid::new_v7(uuid::Timestamp::from_unix(uuid::NoContext, seconds, 0));
 
     // The run on MySQL covers an id that contains no timestamp.
-    let id = if site.server == Server::MySql { postbox::to_event_id(event_type).unwrap() } else { id };
+    let id = if site.server.is_mysql() { postbox::to_event_id(event_type).unwrap() } else { id };
 
     site.sql(&format!(
         "INSERT INTO postbox.outbox (event_id, aggregate_type, aggregate_id, event_type, created_at)
@@ -40,7 +40,7 @@ fn publish_old(site: &Site, event_type: &str) {
 }
 
 /// Lets 40 days pass for the inbox, and its ids expire.
-fn expire_inbox(site: &Site) {
+fn expire_inbox(site: &DeploySite) {
     site.sql("UPDATE postbox.inbox SET accepted_at = accepted_at - INTERVAL '40' DAY");
 
     let running = site.run("--consumer billing");
@@ -49,10 +49,10 @@ fn expire_inbox(site: &Site) {
 }
 
 /// The consumer `billing` has applied the events `old` and `recent`, and has forgotten the first.
-fn aged_site(server: Server) -> Site {
-    let mut site = Site::new(server);
+fn aged_site(server: Server) -> DeploySite {
+    let mut site = DeploySite::new(server);
     // The outbox must keep the old event for longer than the inbox keeps its id, or there would be nothing to replay.
-    site.folder = site.folder.env("POSTBOX__SOURCE__RETENTION", "90d");
+    site.folder.set_env("POSTBOX__SOURCE__RETENTION", "90d");
     site.postbox("migrate");
 
     publish_old(&site, "old");
@@ -68,7 +68,7 @@ fn aged_site(server: Server) -> Site {
 }
 
 /// Replays everything while `postbox run` has these options, and returns the command's output.
-fn replay(site: &Site, config: &str, consumer: &str) -> String {
+fn replay(site: &DeploySite, config: &str, consumer: &str) -> String {
     let read_count = format!("SELECT received + duplicates FROM postbox.queue_receiver WHERE consumer = '{consumer}'");
     let count = || site.sql(&read_count)[0][0].parse::<usize>().unwrap();
     let expected = count() + site.sql("SELECT 1 FROM postbox.outbox").len();
@@ -154,7 +154,7 @@ fn the_horizon_survives_a_longer_retention_and_a_rename(server: Server) {
 }
 
 fn applying_a_long_dead_event_renews_its_id(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     site.publish("placed");
     site.run("--consumer billing").stop();
 
@@ -169,10 +169,11 @@ fn applying_a_long_dead_event_renews_its_id(server: Server) {
 }
 
 /// Replaces the schema with the inbox and the queue of release 0.4.0.
-fn install_earlier_queue(site: &Site) {
-    let (parts, clear) = match site.server {
-        Server::Postgres => (POSTGRES, "DROP SCHEMA postbox CASCADE; COMMIT;".to_owned()),
-        Server::MySql => (MYSQL, format!("DROP DATABASE {};", site.database)),
+fn install_earlier_queue(site: &DeploySite) {
+    let (parts, clear) = if site.server.is_postgres() {
+        (POSTGRES, "DROP SCHEMA postbox CASCADE; COMMIT;".to_owned())
+    } else {
+        (MYSQL, format!("DROP DATABASE {};", site.database))
     };
 
     // Each step is one migration, so the first `version` steps install that version.
@@ -180,18 +181,17 @@ fn install_earlier_queue(site: &Site) {
         let part = parts.iter().find(|part| part.name == name).unwrap();
         let earlier = Part { steps: &part.steps[..version], ..*part };
 
-        match site.server {
-            Server::Postgres => {
-                postbox_sources::postgres::migrate::script("postbox", &earlier, Duration::from_secs(60)).unwrap()
-            }
-            Server::MySql => postbox_sources::mysql::script(&site.database, &earlier, 0),
+        if site.server.is_postgres() {
+            postbox_sources::postgres::migrate::script("postbox", &earlier, Duration::from_secs(60)).unwrap()
+        } else {
+            postbox_sources::mysql::script(&site.database, &earlier, 0)
         }
     });
     site.sql(&format!("{clear}\n{}", scripts.join("\n")));
 }
 
 fn the_upgrade_gives_a_horizon_only_to_a_consumer_that_has_forgotten(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     install_earlier_queue(&site);
     site.postbox("migrate outbox");
 

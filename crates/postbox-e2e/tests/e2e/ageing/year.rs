@@ -5,8 +5,8 @@
 //! function as a test on PostgreSQL and on MySQL.
 
 use super::expiry::{pass_days, sizes};
-use crate::deploys::Site;
-use crate::receive::{Server, on_both};
+use crate::deploys::DeploySite;
+use crate::support::site::{Server, on_both};
 
 on_both!(each_event_has_one_effect_and_every_store_keeps_its_retention);
 
@@ -21,9 +21,9 @@ const CONFIG: &str = "source.retention = '400d'
     receive.billing = { from = 'queue', event_types = ['placed'], lease = '1h', retry.attempts_max = 1 }";
 
 /// Handles a request. It publishes one event that the consumer applies, and one that it ignores.
-fn place_order(site: &Site, order: u32) {
+fn place_order(site: &DeploySite, order: u32) {
     // The ids are explicit, because `pass_days` could not move the time inside a version 7 UUID.
-    let id = if site.server == Server::Postgres { "gen_random_uuid()" } else { "uuid()" };
+    let id = if site.server.is_postgres() { "gen_random_uuid()" } else { "uuid()" };
 
     // The request's key is the order, its response is `1`, and its tenant is empty.
     site.sql(&format!(
@@ -37,7 +37,7 @@ fn place_order(site: &Site, order: u32) {
 }
 
 /// Applies all that is due. An effect is a row with the event's id.
-fn work(site: &Site) {
+fn work(site: &DeploySite) {
     loop {
         // Each row of `take` starts with the lease, the event's id and its type.
         let events = site.call("take('billing', 1000)").unwrap();
@@ -52,8 +52,8 @@ fn work(site: &Site) {
 }
 
 fn each_event_has_one_effect_and_every_store_keeps_its_retention(server: Server) {
-    let site = Site::new(server);
-    std::fs::write(site.folder.file("postbox.toml"), CONFIG).unwrap();
+    let site = DeploySite::new(server);
+    site.write_config(CONFIG);
     site.postbox("migrate outbox queue requests");
     site.sql("CREATE TABLE effect (event_id char(36))");
 

@@ -4,10 +4,10 @@
 //! periodic statements. `postbox loader` loads the aggregates that have held events, which cannot be published yet.
 //! `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
-use crate::receive::{Server, on_both};
 use crate::run::start;
 use crate::support::harness::{Folder, Running, until};
-use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
+use crate::support::site::{Server, Site, on_both};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 
 on_both!(a_leader_keeps_four_connections_and_a_standby_one);
 
@@ -15,8 +15,9 @@ const PUBLISH: &str = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id,
                        VALUES ('order', '1', 'placed')";
 const COUNT_QUEUED: &str = "SELECT count(*) FROM postbox.queue";
 
-fn folder(url: &str, config: &str) -> Folder {
-    Folder::with_config(config).env("DATABASE_URL", url).env("PATH", &std::env::var("PATH").unwrap())
+fn folder(site: &Site, config: &str) -> Folder {
+    site.write_config(config);
+    site.folder.clone().env("PATH", &std::env::var("PATH").unwrap())
 }
 
 /// Starts `postbox run` for these consumers, with an application that only waits.
@@ -28,26 +29,18 @@ fn service(folder: &Folder, consumers: &[&str]) -> Running {
 }
 
 fn a_leader_keeps_four_connections_and_a_standby_one(server: Server) {
-    let url = match server {
-        Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
-        Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
-    };
-    let database = url.rsplit('/').next().unwrap();
-    let schema = if server == Server::Postgres { "postbox" } else { database };
-    let folder = folder(&url, "").env("POSTBOX__SOURCE__SCHEMA", schema);
+    let site = Site::new(server);
+    let folder = folder(&site, "");
 
-    let sql = |sql: &str| server.run(database, sql).unwrap().concat();
-    let count_open = match server {
-        Server::Postgres => {
-            "SELECT count(*)
-             FROM pg_stat_activity
-             WHERE datname = current_database() AND application_name LIKE 'postbox%'"
-        }
-        Server::MySql => {
-            "SELECT count(*)
-             FROM information_schema.processlist
-             WHERE db = database() AND id <> connection_id()"
-        }
+    let sql = |sql: &str| site.sql(sql).concat();
+    let count_open = if server.is_postgres() {
+        "SELECT count(*)
+         FROM pg_stat_activity
+         WHERE datname = current_database() AND application_name LIKE 'postbox%'"
+    } else {
+        "SELECT count(*)
+         FROM information_schema.processlist
+         WHERE db = database() AND id <> connection_id()"
     };
 
     let leader = service(&folder, &["billing", "mail", "search", "audit", "stock"]);
@@ -67,72 +60,59 @@ fn a_leader_keeps_four_connections_and_a_standby_one(server: Server) {
     standby.stop();
 }
 
-/// A server that logs each step of each statement, with its client's name.
-struct Logged {
-    server: Postgres,
-    url: String,
+/// A site whose server logs each step of each statement, with its client's name.
+fn logged_site() -> Site {
+    let settings = [("log_min_duration_statement", "0"), ("log_line_prefix", "%a|")];
+    let extra = settings.map(|(name, value)| (name.into(), value.into())).to_vec();
+    let options = PgOptions { extra, ..PgOptions::default() };
+
+    Site::on_own_server(Postgres::start_with(PgVersion::installed(), &options).unwrap())
 }
 
-impl Logged {
-    fn start() -> Logged {
-        let settings = [("log_min_duration_statement", "0"), ("log_line_prefix", "%a|")];
-        let extra = settings.map(|(name, value)| (name.into(), value.into())).to_vec();
-        let options = PgOptions { extra, ..PgOptions::default() };
+/// Counts the entries of the server's log that contain all these words.
+fn logged(site: &Site, words: &[&str]) -> usize {
+    let log = std::fs::read(site.postgres().folder().join("log")).unwrap();
+    let log = String::from_utf8_lossy(&log).replace("\n\t", " ");
 
-        let server = Postgres::start_with(PgVersion::installed(), &options).unwrap();
-        Logged { url: server.create_database(), server }
-    }
-
-    fn sql(&self, sql: &str) -> Vec<String> {
-        let database = self.url.rsplit('/').next().unwrap();
-        self.server.execute(database, sql).unwrap().into_iter().flatten().flatten().collect()
-    }
-
-    /// Counts the log entries that contain all these words.
-    fn count(&self, words: &[&str]) -> usize {
-        let log = std::fs::read(self.server.folder().join("log")).unwrap();
-        let log = String::from_utf8_lossy(&log).replace("\n\t", " ");
-
-        log.lines().filter(|entry| words.iter().all(|word| entry.contains(word))).count()
-    }
+    log.lines().filter(|entry| words.iter().all(|word| entry.contains(word))).count()
 }
 
 #[test]
 fn batches_share_their_plans() {
-    let database = Logged::start();
+    let site = logged_site();
     let config = "stream.main.sink = 'queue'
                   receive.billing = { from = 'queue' }
                   receive.refunds = { from = 'queue', event_types = ['cancelled'] }";
-    let folder = folder(&database.url, config);
+    let folder = folder(&site, config);
     let relay = service(&folder, &[]);
 
     let count_ignored = "SELECT ignored FROM postbox.queue_counter WHERE consumer = 'refunds'";
     for events in 1..=10 {
-        database.sql(PUBLISH);
-        until("the event is stored", || database.sql(count_ignored) == [events.to_string()]);
+        site.sql(PUBLISH);
+        until("the event is stored", || site.sql(count_ignored).concat() == [events.to_string()]);
     }
     relay.stop();
 
-    assert_eq!(database.sql(COUNT_QUEUED), ["10"]);
+    assert_eq!(site.sql(COUNT_QUEUED).concat(), ["10"]);
     // `WITH admitted` stores a batch for one consumer: here, ten batches for each of two.
-    assert_eq!(database.count(&[" execute ", "WITH admitted"]), 20);
-    assert_eq!(database.count(&["SELECT topic, revision"]), 0, "a batch needs no other statement");
+    assert_eq!(logged(&site, &[" execute ", "WITH admitted"]), 20);
+    assert_eq!(logged(&site, &["SELECT topic, revision"]), 0, "a batch needs no other statement");
     // The statement has another text for `refunds`, which does not list the event's type. Each text is parsed for its
     // first use, and once more when its second use prepares it.
-    assert_eq!(database.count(&[" parse ", "WITH admitted"]), 4, "twice with unlisted events, and twice without");
+    assert_eq!(logged(&site, &[" parse ", "WITH admitted"]), 4, "twice with unlisted events, and twice without");
 }
 
 #[test]
 fn a_standby_renews_and_monitors_on_its_only_connection() {
-    let database = Logged::start();
-    let folder = folder(&database.url, "");
+    let site = logged_site();
+    let folder = folder(&site, "");
     let leader = service(&folder, &["billing"]);
     leader.stderr.wait_for("lease acquired");
     let standby = service(&folder, &["shipping"]);
 
     let renewal = ["postbox keeper|LOG", "SET live_until_us", "'shipping'"];
-    until("the standby has renewed", || database.count(&renewal) > 0);
-    until("the queue was counted", || database.count(&["postbox keeper|LOG", "queue_counter"]) > 0);
+    until("the standby has renewed", || logged(&site, &renewal) > 0);
+    until("the queue was counted", || logged(&site, &["postbox keeper|LOG", "queue_counter"]) > 0);
 
     standby.stop();
     leader.stop();
@@ -140,17 +120,17 @@ fn a_standby_renews_and_monitors_on_its_only_connection() {
 
 #[test]
 fn only_many_held_events_need_a_connection_for_loading() {
-    let database = Logged::start();
-    let folder = folder(&database.url, "");
+    let site = logged_site();
+    let folder = folder(&site, "");
 
     let relay = service(&folder, &["billing"]);
-    database.sql(PUBLISH);
-    until("the event is queued", || database.sql(COUNT_QUEUED) == ["1"]);
+    site.sql(PUBLISH);
+    until("the event is queued", || site.sql(COUNT_QUEUED).concat() == ["1"]);
     relay.stop();
-    assert_eq!(database.count(&["postbox loader|"]), 0);
+    assert_eq!(logged(&site, &["postbox loader|"]), 0);
 
     // The loader gets its own connection from about 1,000 held rows (`LOADER_ROWS_MIN`). Fewer load faster than a login.
-    database.sql(
+    site.sql(
         "WITH events AS (
            INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
            SELECT 'order', n::text, 'placed'
@@ -163,6 +143,6 @@ fn only_many_held_events_need_a_connection_for_loading() {
          FROM events",
     );
     let relay = service(&folder, &["billing"]);
-    until("the loader has connected", || database.count(&["postbox loader|"]) > 0);
+    until("the loader has connected", || logged(&site, &["postbox loader|"]) > 0);
     relay.stop();
 }

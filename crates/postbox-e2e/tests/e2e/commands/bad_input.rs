@@ -5,7 +5,7 @@
 //! Exit code 1 is a failure at run time, 2 is invalid usage or configuration, and 3 means that `check` found a problem.
 
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::{execute, migrated};
+use crate::support::site::{Server, Site};
 use postbox_testkit::services::{PgVersion, Postgres, free_port};
 
 /// Asserts that `check` reports a problem with `words`, and that `status` exits with `code` and the same words.
@@ -111,21 +111,21 @@ fn missing_or_newer_tables_are_reported_with_a_hint() {
 /// This covers the outbox's own limit. The tests in `kafka` cover the limits of a destination.
 #[test]
 fn publish_rejects_an_oversized_payload() {
-    let (postgres, database) = migrated();
+    let postgres = Site::migrated(Server::Postgres);
     let sqlite = Folder::new();
     sqlite.ok(&["migrate"]);
 
-    for folder in [&postgres, &sqlite] {
+    for folder in [&postgres.folder, &sqlite] {
         std::fs::write(folder.file("big.json"), format!("\"{}\"", "x".repeat(1_100_000))).unwrap();
         let publish = folder.run_with_stdin(&["publish", "order", "1", "order.placed", "-"], "big.json");
         // These are the payload's size with its two quotes, and the default limit of 1,000,000 bytes minus 16 KiB.
         publish.failed_with(1, &["1100002", "983616"]);
     }
-    let written = execute(&database, "SELECT count(*) FROM postbox.outbox");
-    assert_eq!(written[0][0].as_deref(), Some("0"), "no row is written");
+    let written = postgres.value("SELECT count(*) FROM postbox.outbox");
+    assert_eq!(written, "0", "no row is written");
 
     let sql = "SELECT postbox.publish('order', '1', 'order.placed', to_json(repeat('x', 1100000)))";
-    let error = format!("{:#}", Postgres::shared(PgVersion::installed()).execute(&database, sql).unwrap_err());
+    let error = postgres.try_sql(sql).unwrap_err();
     assert!(error.contains("PB001") && error.contains("1100002"), "{error}");
 }
 
@@ -165,9 +165,10 @@ fn names_from_the_configuration_are_quoted_or_refused() {
         std::fs::write(folder.file("postbox.toml"), text).unwrap();
     };
 
-    let (postgres, database) = migrated(); // creates the schema `postbox`, which must survive
+    let postgres = Site::migrated(Server::Postgres); // creates the schema `postbox`, which must survive
+    let database = &postgres.database;
     let sqlite = Folder::new().env("DATABASE_URL", "sqlite:shop.db");
-    for folder in [&postgres, &sqlite] {
+    for folder in [&postgres.folder, &sqlite] {
         configure(folder, SCHEMA, "1h");
         folder.ok(&["migrate"]);
         let relay = folder.leading_relay();
@@ -184,32 +185,30 @@ fn names_from_the_configuration_are_quoted_or_refused() {
     }
 
     // Retention must quote the schema too, when it empties a partition (a bin).
-    configure(&postgres, SCHEMA, "1s");
-    postgres.ok(&["migrate"]);
-    let relay = postgres.leading_relay();
+    configure(&postgres.folder, SCHEMA, "1s");
+    postgres.folder.ok(&["migrate"]);
+    let relay = postgres.folder.leading_relay();
     let schema = format!("\"{}\"", SCHEMA.replace('"', "\"\""));
     let count_placed = format!("SELECT count(*) FROM {schema}.outbox WHERE event_type = 'order.placed'");
     // `bin()` rotates new events through six partitions. Pinning it to the next one stops the writes to the old one.
-    let rows = execute(&database, &format!("SELECT coalesce((max(bin) + 1) % 6, 0) FROM {schema}.outbox"));
-    let next_bin = rows[0][0].as_deref().unwrap();
+    let next_bin = postgres.value(&format!("SELECT coalesce((max(bin) + 1) % 6, 0) FROM {schema}.outbox"));
     let switch_partition = format!(
         "CREATE OR REPLACE FUNCTION {schema}.bin() RETURNS smallint LANGUAGE sql AS 'SELECT {next_bin}::smallint'"
     );
-    execute(&database, &switch_partition);
+    postgres.sql(&switch_partition);
     until("the partition is emptied", || {
         // Retention learns the partition's age from events that are settled later.
-        postgres.ok(&["publish", "order", "1", "order.paid", "{}"]);
-        execute(&database, &count_placed)[0][0].as_deref() == Some("0")
+        postgres.folder.ok(&["publish", "order", "1", "order.paid", "{}"]);
+        postgres.sql(&count_placed)[0][0] == "0"
     });
     relay.stop();
 
     // Role names must be quoted too. They include the database's name, because all tests share the server's roles.
-    let script =
-        postgres.ok(&["migrate", "--print", "--roles", &format!("w'\"; --{database},r'\"; --{database}")]).stdout;
-    execute(&database, &script);
-    assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].as_deref(), Some("0"));
+    let roles = format!("w'\"; --{database},r'\"; --{database}");
+    postgres.sql(&postgres.folder.ok(&["migrate", "--print", "--roles", &roles]).stdout);
+    assert_eq!(postgres.value("SELECT count(*) FROM postbox.outbox"), "0");
 
-    let (refused, _) = migrated();
+    let refused = Site::migrated(Server::Postgres).folder;
     // Quoting cannot make these safe. `$body$` would end a function's body, and PostgreSQL cuts a name at 63 bytes.
     for schema in ["", "a$body$; DROP SCHEMA postbox CASCADE; --", &"x".repeat(64)] {
         configure(&refused, schema, "1h");

@@ -7,7 +7,7 @@
 
 use crate::relay::once::once;
 use crate::support::harness::{Exited, Folder, until};
-use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::site::{Server, Site, on_both_databases};
 
 on_both_databases!(
     removes_one_aggregate_and_never_replays_it
@@ -37,13 +37,13 @@ pub(crate) fn erase_unpublished(folder: &Folder, aggregate: &str) {
     assert!(log.as_array().unwrap().iter().any(|record| record["verb"] == "erase"), "{log}");
 }
 
-fn publish(outbox: &Outbox, aggregate: [&str; 2], event_type: &str) {
+fn publish(outbox: &Site, aggregate: [&str; 2], event_type: &str) {
     outbox.folder.ok(&["publish", aggregate[0], aggregate[1], event_type, r#""SECRET""#, "--header", "name=SECRET"]);
 }
 
-fn removes_one_aggregate_and_never_replays_it(outbox: &Outbox) {
+fn removes_one_aggregate_and_never_replays_it(outbox: &Site) {
     let folder = &outbox.folder;
-    outbox.configure(PRINTS);
+    outbox.write_config(PRINTS);
     for _ in 0..2 {
         publish(outbox, ["a", "o'1/x"], "order.placed");
     }
@@ -71,9 +71,9 @@ fn removes_one_aggregate_and_never_replays_it(outbox: &Outbox) {
     }
 }
 
-fn unpublished_events_need_consent(outbox: &Outbox) {
+fn unpublished_events_need_consent(outbox: &Site) {
     let folder = &outbox.folder;
-    outbox.configure(PRINTS);
+    outbox.write_config(PRINTS);
     publish(outbox, ["order", "never-read"], "order.placed");
     erase_unpublished(folder, "order/never-read");
 
@@ -93,14 +93,14 @@ fn unpublished_events_need_consent(outbox: &Outbox) {
     // The erasure has unblocked the aggregate. Its new event still needs consent while a second stream has not sent it.
     publish(outbox, ["order", "dead"], "order.placed");
     once(folder, 0, 1);
-    outbox.configure(&format!("{PRINTS}\n[stream.audit]\nsink = 'stdout'"));
+    outbox.write_config(&format!("{PRINTS}\n[stream.audit]\nsink = 'stdout'"));
     erase(folder, "order/dead", &["--yes"]).failed_with(1, &["not published"]);
 }
 
 /// The rate limit keeps the events in the relay's memory. The lease is short, because `--discard` stalls a running relay's
 /// stream for up to one lease.
-fn a_relay_forgets_the_events_that_it_has_read(outbox: &Outbox) {
-    outbox.configure(&format!("{PRINTS}\nrate_max = 0.1"));
+fn a_relay_forgets_the_events_that_it_has_read(outbox: &Site) {
+    outbox.write_config(&format!("{PRINTS}\nrate_max = 0.1"));
     outbox.folder.ok(&["publish", "order", "other", "order.placed", "1"]);
     publish(outbox, ["order", "1"], "order.placed");
     outbox.folder.ok(&["publish", "order", "other", "order.last", "2"]);
@@ -112,10 +112,10 @@ fn a_relay_forgets_the_events_that_it_has_read(outbox: &Outbox) {
     assert!(!relay.stdout.text().contains("SECRET"));
 }
 
-fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Outbox) {
+fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Site) {
     let folder = &outbox.folder;
     std::fs::create_dir(folder.file("archive")).unwrap();
-    outbox.configure(&format!("source.retention = '1s'\nsource.archive = 'archive'\n{PRINTS}"));
+    outbox.write_config(&format!("source.retention = '1s'\nsource.archive = 'archive'\n{PRINTS}"));
     folder.ok(&["migrate"]);
     publish(outbox, ["order", "1"], "order.placed");
     folder.ok(&["publish", "order", "2", "order.placed", "2"]);
@@ -138,8 +138,8 @@ fn the_archive_keeps_only_other_aggregates_full_tier(outbox: &Outbox) {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn an_unprivileged_role_gets_a_hint() {
-    let outbox = Outbox::postgres();
-    let database = outbox.database.as_deref().unwrap();
+    let outbox = Site::outbox(Server::Postgres);
+    let database = &outbox.database;
     let role = postbox_testkit::unique_name("relay").replace('-', "_");
     outbox.sql(&format!(
         "CREATE ROLE {role} LOGIN;
@@ -155,11 +155,9 @@ fn an_unprivileged_role_gets_a_hint() {
 #[cfg(feature = "server-tests")]
 #[test]
 fn the_outbox_on_mysql_is_erased() {
-    let server = postbox_testkit::services::MariaDb::shared();
-    let database = server.create_database();
-    let folder = Folder::with_config(PRINTS)
-        .env("DATABASE_URL", &server.url(&database))
-        .env("POSTBOX__SOURCE__SCHEMA", &database);
+    let site = Site::new(Server::MySql);
+    site.write_config(PRINTS);
+    let folder = site.folder;
     folder.ok(&["migrate"]);
     for [id, event_type] in [["a", "order.placed"], ["A", "order.placed"], ["b", "unroutable"], ["b", "order.placed"]] {
         folder.ok(&["publish", "order", id, event_type, "1"]);

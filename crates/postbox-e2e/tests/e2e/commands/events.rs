@@ -4,10 +4,10 @@
 //! command's JSON, `meant` counts the affected events by state.
 //!
 //! `failed_with` asserts an exit code and words of the error. The code is 1 for a failure, 2 for invalid usage, and 3 if no
-//! event matches. `Folder::new` uses SQLite, and `migrated` uses PostgreSQL.
+//! event matches. `Folder::new` uses SQLite.
 
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::{execute, migrated};
+use crate::support::site::{Server, Site};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
@@ -131,7 +131,7 @@ fn a_new_stream_is_backfilled(folder: &Folder) {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn a_new_stream_is_backfilled_on_postgresql() {
-    a_new_stream_is_backfilled(&migrated().0);
+    a_new_stream_is_backfilled(&Site::migrated(Server::Postgres).folder);
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn a_new_stream_is_backfilled_on_sqlite() {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn replay_into_another_stream_on_postgresql() {
-    replayed_into_another_stream(&migrated().0);
+    replayed_into_another_stream(&Site::migrated(Server::Postgres).folder);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn replay_into_another_stream_on_sqlite() {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn concurrent_replays_on_postgresql() {
-    concurrent_replays(&migrated().0);
+    concurrent_replays(&Site::migrated(Server::Postgres).folder);
 }
 
 #[test]
@@ -165,26 +165,25 @@ fn concurrent_replays_on_sqlite() {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn archived_events_are_replayed_by_a_command() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let replay = ["events", "replay", "--archive", "--type", "order.*", "--yes"];
-    folder.run(&replay).failed_with(2, &["source.archive is not set"]);
+    site.folder.run(&replay).failed_with(2, &["source.archive is not set"]);
 
-    let archive = folder.file("archive");
-    let folder = folder.env("POSTBOX__SOURCE__RETENTION", "1s").env("POSTBOX__SOURCE__ARCHIVE", &archive);
-    folder.ok(&["migrate"]);
-    let check = folder.run(&["check"]);
+    let archive = site.folder.file("archive");
+    let site = site.env("POSTBOX__SOURCE__RETENTION", "1s").env("POSTBOX__SOURCE__ARCHIVE", &archive);
+    site.folder.ok(&["migrate"]);
+    let check = site.folder.run(&["check"]);
     assert!(check.stdout.contains("FAIL  archive ") && check.stdout.contains("create the folder"), "{}", check.stdout);
     std::fs::create_dir(&archive).unwrap();
-    folder.ok(&["check"]);
+    site.folder.ok(&["check"]);
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     let ids: Vec<String> =
-        (0..9).map(|n| publish(&folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
+        (0..9).map(|n| publish(&site.folder, &(n % 3).to_string(), "order.moved", &n.to_string())).collect();
     relay.stdout.wait_until(|lines| lines.len() == 9);
-    let left = || execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].clone();
-    until("retention has removed them", || left().as_deref() == Some("0"));
+    until("retention has removed them", || site.number("SELECT count(*) FROM postbox.outbox") == 0);
 
-    folder.ok(&replay);
+    site.folder.ok(&replay);
     let lines = relay.stdout.wait_until(|lines| lines.len() == 18);
     let replayed: Vec<Value> = lines[9..].iter().map(|line| serde_json::from_str(line).unwrap()).collect();
     assert!(replayed.iter().all(|event| event["headers"]["replay"] == "true"), "{replayed:?}");
@@ -193,16 +192,16 @@ fn archived_events_are_replayed_by_a_command() {
         let delivered: Vec<&str> = delivered.map(|event| event["id"].as_str().unwrap()).collect();
         assert_eq!(delivered, ids.iter().skip(n).step_by(3).collect::<Vec<_>>());
     }
-    assert_eq!(folder.json(&["events", "log", "--json"])[0]["selection"], "--type order.* --archive");
+    assert_eq!(site.folder.json(&["events", "log", "--json"])[0]["selection"], "--type order.* --archive");
     relay.stop();
 
     // The outbox is empty now, so a new stream can get the old events only from the archive.
     let new = "[stream.main]\nsink = \"stdout\"\n[stream.new]\nsink = \"stdout\"\nroutes = [{ topic = \"new\" }]\n";
-    std::fs::write(folder.file("postbox.toml"), new).unwrap();
-    let relay = folder.leading_relay();
-    until("the new stream has begun", || folder.json(&["status", "--json"]).as_array().unwrap().len() == 2);
+    site.write_config(new);
+    let relay = site.folder.leading_relay();
+    until("the new stream has begun", || site.folder.json(&["status", "--json"]).as_array().unwrap().len() == 2);
 
-    folder.ok(&["events", "replay", "--archive", "--since", "1h", "--to", "new", "--yes"]);
+    site.folder.ok(&["events", "replay", "--archive", "--since", "1h", "--to", "new", "--yes"]);
     let lines = relay.stdout.wait_until(|lines| lines.len() == 9);
     assert!(lines.iter().all(|line| line.contains("\"destination\":\"new\"")), "{lines:?}");
     relay.stop();
@@ -269,7 +268,7 @@ fn events_are_found_and_shown(folder: &Folder) {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn list_show_and_discard_on_postgresql() {
-    events_are_found_and_shown(&migrated().0);
+    events_are_found_and_shown(&Site::migrated(Server::Postgres).folder);
 }
 
 #[test]

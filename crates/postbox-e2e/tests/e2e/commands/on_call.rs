@@ -4,7 +4,7 @@
 //! A dead event has failed permanently. `on_both_databases!` runs each function as a test on PostgreSQL and on SQLite.
 
 use crate::support::harness::{Folder, until};
-use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::site::{Site, on_both_databases};
 use crate::table::failures::webhook_keys;
 use crate::webhook::serve;
 use serde_json::{Value, json};
@@ -65,7 +65,7 @@ impl Receiver {
 /// `publish` writes an event with an aggregate id, a payload and a correlation id. The stream sends to `receiver`.
 /// The relay needs a short lease, because it notices a pause or a retry only at a renewal.
 pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, &str, &str)) {
-    let status = || folder.json(&["status", "--json"])[0].take();
+    let status = || folder.status();
     let list =
         |filters: &[&str]| folder.json(&[&["events", "list", "--json"], filters].concat()).as_array().unwrap().clone();
 
@@ -153,9 +153,9 @@ on_both_databases! {
     an_operator_finds_and_repairs_an_event.with_short_lease() // a pause takes effect at the next renewal
 }
 
-fn an_operator_finds_and_repairs_an_event(outbox: &Outbox) {
+fn an_operator_finds_and_repairs_an_event(outbox: &Site) {
     let receiver = Receiver::start();
-    outbox.configure(&format!("[stream.main]\n{}", receiver.stream_keys()));
+    outbox.write_config(&format!("[stream.main]\n{}", receiver.stream_keys()));
 
     play(&outbox.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = row(aggregate, payload, correlation_id);
@@ -167,15 +167,15 @@ fn an_operator_finds_and_repairs_an_event(outbox: &Outbox) {
 
 on_both_databases!(the_history_of_attempts_is_bounded);
 
-fn the_history_of_attempts_is_bounded(outbox: &Outbox) {
+fn the_history_of_attempts_is_bounded(outbox: &Site) {
     let keys = webhook_keys(&Receiver::start().url);
-    outbox
-        .configure(&format!("[stream.main]\n{keys}retry = {{ base = '1ms', pause_max = '1ms', attempts_max = 100 }}"));
+    let config = format!("[stream.main]\n{keys}retry = {{ base = '1ms', pause_max = '1ms', attempts_max = 100 }}");
+    outbox.write_config(&config);
 
     // An invalid URL uses an attempt at each try.
     let id = outbox.folder.ok(&["publish", "order", "1", "order.placed", "1", "--destination", "http://"]).stdout;
     let _relay = outbox.folder.leading_relay();
-    outbox.wait_for("dead", 1);
+    outbox.wait_for_status("dead", 1);
 
     let failures = outbox.folder.json(&["events", "show", id.trim(), "--json"])["failures"].take();
     // The history reports only the latest 20 of the 100 attempts, and is stored in at most `HISTORY_CHARS_MAX` characters.

@@ -4,9 +4,8 @@
 //! arguments or configuration are invalid. `messages(relay, n)` waits until the relay has printed n messages.
 
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::{execute, fresh, migrated};
+use crate::support::site::{Server, Site};
 use crate::table::messages;
-use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::json;
 
 const BOM: &str = "\u{feff}";
@@ -14,44 +13,44 @@ const BOM: &str = "\u{feff}";
 /// The repair is the one in the runbook.
 #[test]
 fn headers_of_a_plain_insert_are_delivered_or_can_be_repaired() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let insert = |headers: &str| {
         let columns = "aggregate_type, aggregate_id, event_type, headers";
         let sql =
             format!("INSERT INTO postbox.outbox ({columns}) VALUES ('a', '1', 'b', '{headers}') RETURNING event_id");
-        execute(&database, &sql)[0][0].clone().unwrap()
+        site.value(&sql)
     };
     let id = insert(
         r#"{"tenant_id":7,"test":true,"correlation_id":null,"schema_version":"2","Content-Type":"application/json"}"#,
     );
     let refused = insert(r#"{"event_type":"other","kept":"1"}"#);
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     // Numbers and booleans become text, and a null is dropped. `schema_version` and `Content-Type` set the event's fields.
     let expected = json!({
         "event_id": id, "event_type": "b", "aggregate_type": "a", "schema_version": "2", "tenant_id": "7", "test": "true"
     });
     assert_eq!(messages(&relay, 1)[0]["headers"], expected);
 
-    let dead = || folder.json(&["events", "list", "--state", "DEAD", "--json"]);
+    let dead = || site.folder.json(&["events", "list", "--state", "DEAD", "--json"]);
     until("the event is dead", || dead()[0]["event_id"] == refused);
     assert!(dead()[0]["error"].as_str().unwrap().contains("\"event_type\" is reserved"));
 
     let runbook = postbox_testkit::page("docs/guide/runbook.md");
     let repair = runbook.lines().find(|line| line.starts_with("UPDATE postbox.outbox SET headers")).unwrap();
-    execute(&database, &repair.replace("EVENT_ID", &refused));
-    folder.ok(&["events", "retry", &refused, "--yes"]);
+    site.sql(&repair.replace("EVENT_ID", &refused));
+    site.folder.ok(&["events", "retry", &refused, "--yes"]);
     assert_eq!(messages(&relay, 2)[1]["headers"]["kept"], "1");
     relay.stop();
 }
 
 #[test]
 fn the_schema_in_a_prisma_url_does_not_move_ours() {
-    let (folder, database) = fresh();
-    let url = Postgres::shared(PgVersion::installed()).url(&database);
+    let site = Site::new(Server::Postgres);
+    let url = &site.url;
 
-    folder.env("DATABASE_URL", &format!("{url}?schema=public&connection_limit=5")).ok(&["migrate"]);
-    assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox")[0][0].as_deref(), Some("0"));
+    site.folder.clone().env("DATABASE_URL", &format!("{url}?schema=public&connection_limit=5")).ok(&["migrate"]);
+    assert_eq!(site.value("SELECT count(*) FROM postbox.outbox"), "0");
 }
 
 #[test]
@@ -104,13 +103,13 @@ fn a_configuration_may_use_the_usual_spellings() {
 
 #[test]
 fn a_time_without_a_zone_names_the_zone_that_was_used() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let columns = "aggregate_type, aggregate_id, event_type, created_at";
     let rows = "('a', 'early', 'b', '2026-12-24 14:59Z'), ('a', 'late', 'b', '2026-12-24 15:00Z')";
-    execute(&database, &format!("INSERT INTO postbox.outbox ({columns}) VALUES {rows}"));
+    site.sql(&format!("INSERT INTO postbox.outbox ({columns}) VALUES {rows}"));
 
     // `JST-9` is POSIX notation for UTC+9, where December 25 begins at the time of the event `late`.
-    let listed = folder.env("TZ", "JST-9").ok(&["events", "list", "--since", "2026-12-25"]);
+    let listed = site.folder.clone().env("TZ", "JST-9").ok(&["events", "list", "--since", "2026-12-25"]);
     assert!(listed.stdout.contains("late") && !listed.stdout.contains("early"), "{listed:?}");
     assert!(listed.stderr.contains("using UTC+09, which gives 2026-12-24T15:00:00Z"), "{listed:?}");
 }
@@ -206,14 +205,14 @@ fn numbers_and_lists_may_be_written_as_strings() {
 
 #[test]
 fn day_names_and_the_short_yes_flag_are_accepted() {
-    let (folder, database) = migrated();
-    execute(&database, "SELECT postbox.publish('a', '1', 'b', '1')");
+    let site = Site::migrated(Server::Postgres);
+    site.sql("SELECT postbox.publish('a', '1', 'b', '1')");
 
-    let count = |flag, day| folder.json(&["events", "list", flag, day, "--json"]).as_array().unwrap().len();
+    let count = |flag, day| site.folder.json(&["events", "list", flag, day, "--json"]).as_array().unwrap().len();
     assert_eq!([count("--since", "Yesterday"), count("--until", "yesterday"), count("--until", "now")], [1, 0, 1]);
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     messages(&relay, 1);
     relay.stop();
-    folder.ok(&["events", "replay", "--since", "yesterday", "-y"]);
+    site.folder.ok(&["events", "replay", "--since", "yesterday", "-y"]);
 }

@@ -6,8 +6,7 @@
 use crate::kafka::topic_name;
 use crate::support::harness::{Folder, until};
 use crate::support::lease;
-use crate::support::outbox::Outbox;
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use postbox_testkit::brokers::{Target, nats, postgres, redis};
 use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
@@ -47,7 +46,7 @@ fn is_drained(folder: &Folder) -> bool {
 
 /// The consumer gets two of three events. `write` inserts events of these types.
 fn finds_what_the_consumer_lacks(folder: &Folder, write: impl Fn(&[&str])) {
-    let consumer = Outbox::sqlite();
+    let consumer = Site::outbox(Server::Sqlite);
     consumer.folder.ok(&["migrate", "inbox"]);
     let url = format!("sqlite:{}", consumer.folder.file("postbox.db").display());
     let inbox = ["--inbox", &url, "--consumer", "billing"];
@@ -87,38 +86,30 @@ fn finds_what_the_consumer_lacks(folder: &Folder, write: impl Fn(&[&str])) {
 
 #[test]
 fn the_outbox_on_postgres_and_sqlite() {
-    for outbox in [Outbox::postgres(), Outbox::sqlite()] {
-        outbox.configure(PRINT);
-        finds_what_the_consumer_lacks(&outbox.folder, |types| outbox.sql(&insert("postbox.outbox", types)));
+    for outbox in [Site::outbox(Server::Postgres), Site::outbox(Server::Sqlite)] {
+        outbox.write_config(PRINT);
+        finds_what_the_consumer_lacks(&outbox.folder, |types| drop(outbox.sql(&insert("postbox.outbox", types))));
     }
 }
 
 #[test]
 fn a_table_and_an_event_store() {
     for kind in ["table", "event_store"] {
-        let (folder, database) = fresh();
-        execute(&database, TABLE);
+        let site = Site::new(Server::Postgres).env(lease::VARIABLE, lease::LONG);
+        site.sql(TABLE);
         let config = format!("source.type = '{kind}'\nsource.{kind}.name = 'outbox'\n{PRINT}");
-        std::fs::write(folder.file("postbox.toml"), config).unwrap();
+        site.write_config(&config);
 
-        finds_what_the_consumer_lacks(&folder.env(lease::VARIABLE, lease::LONG), |types| {
-            execute(&database, &insert("outbox", types));
-        });
+        finds_what_the_consumer_lacks(&site.folder, |types| drop(site.sql(&insert("outbox", types))));
     }
 }
 
 #[test]
 fn the_outbox_on_mysql() {
-    let server = MariaDb::shared();
-    let database = MariaDb::shared().create_database();
-    let folder = Folder::with_config(PRINT)
-        .env("DATABASE_URL", &server.url(&database))
-        .env("POSTBOX__SOURCE__SCHEMA", &database);
+    let site = Site::new(Server::MySql).env(lease::VARIABLE, lease::LONG);
+    site.write_config(PRINT);
 
-    let write = |types: &[&str]| {
-        server.run("root", &insert(&format!("{database}.outbox"), types)).unwrap();
-    };
-    finds_what_the_consumer_lacks(&folder.env(lease::VARIABLE, lease::LONG), write);
+    finds_what_the_consumer_lacks(&site.folder, |types| drop(site.sql(&insert("outbox", types))));
 }
 
 #[test]
@@ -137,19 +128,19 @@ fn the_rows_of_a_wal_source() {
 
 #[test]
 fn an_inbox_on_postgres_or_mysql() {
-    let outbox = Outbox::sqlite();
-    outbox.configure(PRINT);
+    let outbox = Site::outbox(Server::Sqlite);
+    outbox.write_config(PRINT);
     let ids = [(); 2].map(|()| outbox.publish("order.placed"));
     let relay = outbox.folder.leading_relay();
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("pending", 0);
     relay.stop();
 
-    let (on_postgres, database) = fresh();
+    let on_postgres = Site::new(Server::Postgres);
     let mysql = MariaDb::shared();
     let schema = mysql.create_database();
-    let url = Postgres::shared(PgVersion::installed()).url(&database);
-    on_postgres.ok(&["migrate", "inbox"]);
-    execute(&database, &format!("SELECT postbox.accept('billing', '{}')", ids[0]));
+    let url = &on_postgres.url;
+    on_postgres.folder.ok(&["migrate", "inbox"]);
+    on_postgres.sql(&format!("SELECT postbox.accept('billing', '{}')", ids[0]));
 
     Folder::new()
         .env("DATABASE_URL", &mysql.url(&schema))
@@ -159,14 +150,14 @@ fn an_inbox_on_postgres_or_mysql() {
     // The columns are `event_id`, `consumer`, `accepted_at` and `duplicates`.
     mysql.run("root", &format!("INSERT INTO {schema}.inbox VALUES (X'{id}', 'billing', utc_timestamp(), 0)")).unwrap();
 
-    for (url, schema) in [(&*url, "postbox"), (&mysql.url(&schema), &schema)] {
+    for (url, schema) in [(url, "postbox"), (&mysql.url(&schema), &schema)] {
         let report = reconcile(&outbox.folder, 3, &["--inbox", url, "--inbox-schema", schema, "--consumer", "billing"]);
         assert_eq!(missing(&report), [&ids[1]]);
     }
 
     // `accept_newer` is the version guard. It keeps no event ids, so an absent id no longer proves a loss.
-    execute(&database, "SELECT postbox.accept_newer('billing', 'order', '1', 1)");
-    let report = reconcile(&outbox.folder, 4, &["--inbox", &url, "--consumer", "billing"]);
+    on_postgres.sql("SELECT postbox.accept_newer('billing', 'order', '1', 1)");
+    let report = reconcile(&outbox.folder, 4, &["--inbox", url, "--consumer", "billing"]);
     assert!(report.to_string().contains("version guard"));
 
     // Both durations count back from now, so this period ends before it starts.
@@ -174,9 +165,9 @@ fn an_inbox_on_postgres_or_mysql() {
 }
 
 /// An outbox whose relay has delivered `count` events of one aggregate, and their ids.
-fn delivered(sink: &str, route: &str, options: &str, count: usize) -> (Outbox, Vec<String>) {
-    let outbox = Outbox::sqlite();
-    outbox.configure(&format!(
+fn delivered(sink: &str, route: &str, options: &str, count: usize) -> (Site, Vec<String>) {
+    let outbox = Site::outbox(Server::Sqlite);
+    outbox.write_config(&format!(
         "[stream.main]\nsink = '{sink}'\nroutes = [{{ {route} }}]\n[stream.main.{sink}]\n{options}"
     ));
 
@@ -186,11 +177,11 @@ fn delivered(sink: &str, route: &str, options: &str, count: usize) -> (Outbox, V
 }
 
 /// Like `delivered`, with three events. `more` has further options of the sink.
-fn to_target(sink: &str, target: &impl Target, more: &str) -> (Outbox, Vec<String>) {
+fn to_target(sink: &str, target: &impl Target, more: &str) -> (Site, Vec<String>) {
     delivered(sink, &format!("topic = '{}'", target.topic()), &(target.options() + more), 3)
 }
 
-fn drain(outbox: &Outbox) {
+fn drain(outbox: &Site) {
     let relay = outbox.folder.leading_relay();
     until("all are delivered", || is_drained(&outbox.folder));
     relay.stop();
@@ -198,7 +189,7 @@ fn drain(outbox: &Outbox) {
 
 /// Asserts that all three events are found, that `lost` are reported after `lose` has removed them from the destination,
 /// and that a resend restores them.
-fn finds_and_resends(outbox: &Outbox, lost: &[String], lose: impl FnOnce()) {
+fn finds_and_resends(outbox: &Site, lost: &[String], lose: impl FnOnce()) {
     assert_eq!(reconcile(&outbox.folder, 0, &[])["streams"][0]["found"], 3);
 
     lose();
@@ -276,8 +267,8 @@ fn a_message_deleted_from_the_middle_of_a_limited_nats_stream_is_missing() {
 
 #[test]
 fn thousands_of_events_are_resent_from_a_table_without_statistics() {
-    let outbox = Outbox::postgres();
-    outbox.configure(PRINT);
+    let outbox = Site::outbox(Server::Postgres);
+    outbox.write_config(PRINT);
     // Autovacuum would analyze the outbox's partitions, and so give the planner statistics.
     for bin in 0..6 {
         outbox.sql(&format!("ALTER TABLE postbox.outbox_{bin} SET (autovacuum_enabled = off)"));
@@ -286,7 +277,7 @@ fn thousands_of_events_are_resent_from_a_table_without_statistics() {
     // Runs `relay --once`, which must exit with 0 and print all events.
     crate::relay::once::once(&outbox.folder, 0, 20_000);
 
-    let consumer = Outbox::sqlite();
+    let consumer = Site::outbox(Server::Sqlite);
     consumer.folder.ok(&["migrate", "inbox"]);
     let url = format!("sqlite:{}", consumer.folder.file("postbox.db").display());
     let resend = ["--inbox", &url, "--consumer", "billing", "--resend", "--yes"];
@@ -342,7 +333,7 @@ fn a_kafka_topic_with_each_envelope() {
         let empty = topic_name();
         let config = std::fs::read_to_string(outbox.folder.file("postbox.toml")).unwrap();
         broker.create_topic(&empty, 3, &[]).unwrap();
-        finds_and_resends(&outbox, &ids, || outbox.configure(&config.replace(&topic, &empty)));
+        finds_and_resends(&outbox, &ids, || outbox.write_config(&config.replace(&topic, &empty)));
     }
 
     // Retention and compaction remove records on purpose, so in both cases an absent event is not verifiable.
@@ -359,6 +350,6 @@ fn a_kafka_topic_with_each_envelope() {
     let compacted = topic_name();
     broker.create_topic(&compacted, 3, &[("cleanup.policy", "compact")]).unwrap();
     let config = std::fs::read_to_string(outbox.folder.file("postbox.toml")).unwrap();
-    outbox.configure(&config.replace(&topic, &compacted));
+    outbox.write_config(&config.replace(&topic, &compacted));
     assert!(reconcile(&outbox.folder, 4, &[]).to_string().contains("is compacted"));
 }

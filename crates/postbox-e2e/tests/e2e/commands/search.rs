@@ -4,10 +4,9 @@
 //! aggregates with its own lease. Retiring a stream removes it. `on_both_databases!` runs each function as a test on
 //! PostgreSQL and on SQLite.
 
-use crate::support::harness::until;
-use crate::support::outbox::{Outbox, on_both_databases, payloads};
+use crate::support::harness::{payloads, until};
+use crate::support::site::{Server, Site, on_both_databases};
 use crate::support::writer::Writer;
-use postbox_testkit::services::{PgVersion, Postgres};
 use serde_json::{Value, json};
 
 on_both_databases! {
@@ -18,7 +17,7 @@ on_both_databases! {
 }
 
 /// Writes 300 events. Event `n` has the aggregate `order/x/{n % 100}` and the correlation id `c{n % 150}`.
-fn fill(outbox: &Outbox) {
+fn fill(outbox: &Site) {
     let row = |n| {
         format!(
             "('order', 'x/{}', 'e', '{n}', '{{\"correlation_id\": \"c{}\", \"x-n.1\": \"{n}\"}}')",
@@ -32,11 +31,11 @@ fn fill(outbox: &Outbox) {
     ));
 }
 
-fn an_index_changes_no_result(outbox: &Outbox) {
+fn an_index_changes_no_result(outbox: &Site) {
     let folder = &outbox.folder;
     fill(outbox);
     let relay = folder.leading_relay();
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("pending", 0);
     relay.stop();
 
     // Longer than an index entry of PostgreSQL, and not compressible.
@@ -76,7 +75,7 @@ fn an_index_changes_no_result(outbox: &Outbox) {
     assert_eq!(change("drop"), json!([]));
 }
 
-fn a_search_that_cannot_be_answered_is_refused(outbox: &Outbox) {
+fn a_search_that_cannot_be_answered_is_refused(outbox: &Site) {
     for (args, words) in [
         (&["list", "--header", "correlation_id"][..], "NAME=VALUE"),
         (&["list", "--header", "a'b=1"], "header name"),
@@ -89,10 +88,10 @@ fn a_search_that_cannot_be_answered_is_refused(outbox: &Outbox) {
     }
 }
 
-fn a_header_narrows_a_replay(outbox: &Outbox) {
+fn a_header_narrows_a_replay(outbox: &Site) {
     fill(outbox);
     let relay = outbox.folder.leading_relay();
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("pending", 0);
 
     outbox.folder.ok(&["events", "replay", "--header", "correlation_id=c7", "--yes"]);
     let mut replayed = payloads(&relay.stdout, 302).split_off(300);
@@ -100,10 +99,10 @@ fn a_header_narrows_a_replay(outbox: &Outbox) {
     assert_eq!(replayed, [7, 157]);
 }
 
-fn the_log_names_every_stream_of_an_operation(outbox: &Outbox) {
+fn the_log_names_every_stream_of_an_operation(outbox: &Site) {
     let folder = &outbox.folder;
     let keys = "sink = 'stdout'\nroutes = [{ event_type = 'other', topic = 't' }]";
-    outbox.configure(&format!("[stream.main]\n{keys}\n[stream.audit]\n{keys}"));
+    outbox.write_config(&format!("[stream.main]\n{keys}\n[stream.audit]\n{keys}"));
     outbox.publish("unroutable");
 
     let _relay = folder.leading_relay();
@@ -117,10 +116,10 @@ fn the_log_names_every_stream_of_an_operation(outbox: &Outbox) {
 #[test]
 fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     // A pause takes effect at the next renewal.
-    let outbox = Outbox::postgres().with_short_lease();
+    let outbox = Site::outbox(Server::Postgres).with_short_lease();
     let folder = &outbox.folder;
     let audit = "[stream.audit]\nsink = 'stdout'\nroutes = [{ topic = 'audit' }]\n";
-    outbox.configure(&format!("[stream.main]\nsink = 'stdout'\nshards = 2\n{audit}"));
+    outbox.write_config(&format!("[stream.main]\nsink = 'stdout'\nshards = 2\n{audit}"));
     let relay = folder.leading_relay();
     let count = |lines: &[String], text: &str| lines.iter().filter(|line| line.contains(text)).count();
     // Two shards of `main`, and one of `audit`.
@@ -147,7 +146,7 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
     relay.stop();
 
     folder.ok(&["pause", "audit"]);
-    outbox.configure("[stream.main]\nsink = 'stdout'\n");
+    outbox.write_config("[stream.main]\nsink = 'stdout'\n");
     folder.run(&["retire", "audit", "--yes"]).failed_with(1, &["postbox resume audit"]);
     folder.ok(&["resume", "audit"]);
     folder.ok(&["retire", "audit", "--yes"]);
@@ -156,9 +155,9 @@ fn a_pause_stops_every_shard_of_one_stream_and_blocks_its_retirement() {
 #[test]
 fn pausing_under_load_loses_nothing() {
     // A pause takes effect at the next renewal.
-    let outbox = Outbox::postgres().with_short_lease();
+    let outbox = Site::outbox(Server::Postgres).with_short_lease();
     let relay = outbox.folder.leading_relay();
-    let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), outbox.database.as_deref().unwrap());
+    let writer = Writer::begin(outbox.postgres().port(), &outbox.database);
 
     for round in 1..=3 {
         for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
@@ -173,7 +172,7 @@ fn pausing_under_load_loses_nothing() {
 
 #[test]
 fn postgresql_uses_both_indexes() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     outbox.sql(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, headers)
          SELECT 'order', n, 'e', jsonb_build_object('correlation_id', n::text)

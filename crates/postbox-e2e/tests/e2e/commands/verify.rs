@@ -4,7 +4,7 @@
 //! seventh with `commit_order`. It exits with 4 if it could not verify one.
 
 use crate::support::harness::{DEADLINE, Folder, until};
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 
 const SCRATCH_SCHEMAS: &str = "SELECT count(*) FROM pg_namespace WHERE nspname LIKE 'postbox_verify%'";
 
@@ -13,7 +13,7 @@ fn outcomes(report: &serde_json::Value) -> Vec<&str> {
 }
 
 /// Asserts that all checks pass, and that `verify` leaves the live outbox alone. Returns the scratch destination's name.
-fn assert_passes(outbox: &Outbox) -> String {
+fn assert_passes(outbox: &Site) -> String {
     let live = outbox.publish("order.placed");
 
     let exited = outbox.folder.ok(&["verify", "--yes", "--json", "--timeout", "3m"]);
@@ -31,9 +31,9 @@ fn assert_passes(outbox: &Outbox) -> String {
 fn passes_on_kafka() {
     use rdkafka::consumer::{BaseConsumer, Consumer};
 
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     let brokers = postbox_testkit::services::Kafka::shared().bootstrap();
-    outbox.configure(&format!("[stream.main]\nsink = 'kafka'\nkafka.brokers = '{brokers}'"));
+    outbox.write_config(&format!("[stream.main]\nsink = 'kafka'\nkafka.brokers = '{brokers}'"));
 
     let topic = assert_passes(&outbox);
 
@@ -46,9 +46,9 @@ fn passes_on_kafka() {
 
 #[test]
 fn includes_the_race_where_commit_order_is_on() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     let brokers = postbox_testkit::services::Kafka::shared().bootstrap();
-    outbox.configure(&format!("[stream.main]\nsink = 'kafka'\nkafka.brokers = '{brokers}'"));
+    outbox.write_config(&format!("[stream.main]\nsink = 'kafka'\nkafka.brokers = '{brokers}'"));
     assert_eq!(outbox.number("SELECT postbox.set_commit_order(true)::integer"), 1);
 
     let report = outbox.folder.json(&["verify", "--yes", "--json", "--timeout", "3m"]);
@@ -62,9 +62,9 @@ mod passes_on {
     fn broker(sink: &str) {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let target = runtime.block_on(postbox_testkit::brokers::target(sink)).unwrap();
-        let mut outbox = Outbox::postgres();
-        let configure = |outbox: &Outbox, topic: &str| {
-            outbox.configure(&format!(
+        let mut outbox = Site::outbox(Server::Postgres);
+        let configure = |outbox: &Site, topic: &str| {
+            outbox.write_config(&format!(
                 "[stream.main]\nsink = {sink:?}\nroutes = [{{ topic = {topic:?} }}]\n[stream.main.{sink}]\n{}",
                 target.options()
             ));
@@ -119,9 +119,9 @@ mod passes_on {
     fn amqp_of_rabbitmq_4_full_tier() {
         use postbox_testkit::brokers::rabbitmq::{RabbitMq, url};
 
-        let outbox = Outbox::sqlite();
+        let outbox = Site::outbox(Server::Sqlite);
         let server = RabbitMq::shared_version_4().unwrap();
-        outbox.configure(&format!("[stream.main]\nsink = 'amqp'\namqp.url = '{}'", url(server.port)));
+        outbox.write_config(&format!("[stream.main]\nsink = 'amqp'\namqp.url = '{}'", url(server.port)));
 
         let report = outbox.folder.json(&["verify", "--yes", "--json", "--timeout", "3m"]);
         assert_eq!(outcomes(&report), ["passed"; 6], "{report}");
@@ -132,9 +132,9 @@ mod passes_on {
 /// held", but counts as not verified.
 #[test]
 fn an_unreadable_sink_is_skipped_and_gets_no_events() {
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let receiver = crate::commands::on_call::Receiver::start();
-    outbox.configure(&format!("[stream.main]\n{}", receiver.stream_keys()));
+    outbox.write_config(&format!("[stream.main]\n{}", receiver.stream_keys()));
 
     let exited = outbox.folder.run(&["verify", "--yes", "--format", "junit", "--timeout", "3m"]);
     exited.failed_with(4, &["cannot be read back"]);
@@ -157,7 +157,7 @@ fn the_database_checks_pass_on_mysql() {
 
 #[test]
 fn needs_confirmation_and_cleans_up_when_interrupted() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     outbox.folder.run(&["verify"]).failed_with(2, &["PostgreSQL schema postbox_verify_", "--yes"]);
     outbox.folder.run(&["verify", "--yes", "--destination", "orders"]).failed_with(2, &["not the name of a scratch"]);
     assert_eq!(outbox.number(SCRATCH_SCHEMAS), 0);

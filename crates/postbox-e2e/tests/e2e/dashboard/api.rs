@@ -8,7 +8,7 @@
 use super::Client;
 use crate::commands::on_call::{QUOTED, Receiver};
 use crate::support::harness::{Folder, until};
-use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::site::{Server, Site, on_both_databases};
 use serde_json::{Value, json};
 
 on_both_databases! {
@@ -20,10 +20,10 @@ fn problems(overview: &Value) -> Vec<&str> {
     overview["problems"].as_array().unwrap().iter().map(|problem| problem["code"].as_str().unwrap()).collect()
 }
 
-fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
+fn an_operator_repairs_events_without_the_command_line(outbox: &Site) {
     let folder = &outbox.folder;
     let receiver = Receiver::start();
-    outbox.configure(&format!("[stream.main]\n{}", receiver.stream_keys()));
+    outbox.write_config(&format!("[stream.main]\n{}", receiver.stream_keys()));
     let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
     assert_eq!(api.get("session")["can_change"], true);
@@ -95,7 +95,7 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Outbox) {
 
 #[test]
 fn a_request_that_is_not_understood_is_refused() {
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let dashboard = outbox.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
 
@@ -126,7 +126,7 @@ fn a_request_that_is_not_understood_is_refused() {
 
 #[test]
 fn a_missing_outbox_is_explained() {
-    let (folder, _) = crate::support::postgres::fresh();
+    let folder = Site::new(Server::Postgres).folder;
     let dashboard = folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
 

@@ -7,7 +7,7 @@ use super::tenants::{ODD_NAME, Shops};
 use super::{Client, READ_TOKEN, TOKEN, tokens};
 use crate::commands::on_call::Receiver;
 use crate::support::harness::{POSTBOX, Running};
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use std::path::Path;
 use std::process::Command;
 
@@ -40,9 +40,9 @@ pub(crate) fn tests_of(name: &str, dashboard: &Running) -> Command {
 #[test]
 fn the_on_call_story_in_chromium() {
     // The relay notices each operation at its next renewal.
-    let outbox = Outbox::postgres().with_short_lease();
+    let outbox = Site::outbox(Server::Postgres).with_short_lease();
     let receiver = Receiver::start();
-    outbox.configure(&format!(
+    outbox.write_config(&format!(
         "[dashboard]\nlisten = '127.0.0.1:0'\npayloads = true\n{}\n[stream.main]\n{}",
         tokens(),
         receiver.stream_keys()
@@ -59,7 +59,7 @@ fn the_on_call_story_in_chromium() {
     publish(MARKUP, MARKUP, &format!("\"13 {MARKUP}\""), MARKUP);
 
     let relay = outbox.folder.leading_relay();
-    outbox.wait_for("dead", 3);
+    outbox.wait_for_status("dead", 3);
 
     let mut node = tests_of("dashboard", &relay);
     node.env("POSTBOX", POSTBOX).env("DATABASE_URL", database_url(&outbox));
@@ -92,6 +92,6 @@ fn a_tenant_is_found_and_repaired_in_chromium() {
     relay.stop();
 }
 
-fn database_url(outbox: &Outbox) -> String {
+fn database_url(outbox: &Site) -> String {
     outbox.folder.shell("printf %s \"$DATABASE_URL\"").stdout
 }

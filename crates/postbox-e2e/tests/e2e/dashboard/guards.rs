@@ -3,8 +3,7 @@
 use super::{Client, READ_TOKEN, TOKEN, tokens};
 use crate::support::harness::{Folder, Running, eventually};
 use crate::support::lease;
-use crate::support::outbox::Outbox;
-use crate::support::postgres::execute;
+use crate::support::site::{Server, Site};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 
 const PAUSE: &str = "POST /api/v1/streams/main/pause";
@@ -30,8 +29,8 @@ fn only_loopback_goes_without_a_token() {
 
 #[test]
 fn tokens_hosts_origins_and_sizes_are_checked() {
-    let outbox = Outbox::sqlite();
-    outbox.configure(&format!("[dashboard]\nlisten = '127.0.0.1:0'\nhosts = ['postbox.example']\n{}", tokens()));
+    let outbox = Site::outbox(Server::Sqlite);
+    outbox.write_config(&format!("[dashboard]\nlisten = '127.0.0.1:0'\nhosts = ['postbox.example']\n{}", tokens()));
     let relay = outbox.folder.leading_relay();
     let client = Client::of(&relay);
 
@@ -78,23 +77,23 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
 
     // A body may have 16 KiB. None of the refused requests may have paused the stream.
     assert_eq!(client.send(PAUSE, &[full], &" ".repeat(17_000)).status, 413);
-    assert!(outbox.folder.json(&["status", "--json"])[0]["paused"].is_null());
+    assert!(outbox.folder.status()["paused"].is_null());
     assert_eq!(client.send(PAUSE, &[full], "{}").status, 200);
 }
 
 #[test]
 fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
-    let outbox = Outbox::postgres();
-    let database = outbox.database.as_deref().unwrap();
+    let outbox = Site::outbox(Server::Postgres);
+    let database = outbox.database.clone();
     // The test waits for renewals, so it uses the default lease.
-    outbox.configure("relay.lease = '10s'\n[dashboard]\nlisten = '127.0.0.1:0'\nquery_timeout = '1s'");
+    outbox.write_config("relay.lease = '10s'\n[dashboard]\nlisten = '127.0.0.1:0'\nquery_timeout = '1s'");
     let mut command = outbox.folder.command(&["relay"]);
     let relay = Running::new(command.env_remove(lease::VARIABLE).spawn().unwrap());
     let client = Client::of(&relay);
     relay.stdout.wait_for(&outbox.publish("before"));
 
     // Searches wait for this lock, and lease renewals do not. A prepared transaction keeps it after the session has ended.
-    execute(database, &format!("BEGIN; LOCK postbox.outbox; PREPARE TRANSACTION '{database}'"));
+    outbox.sql(&format!("BEGIN; LOCK postbox.outbox; PREPARE TRANSACTION '{database}'"));
     let lease_end = || outbox.number("SELECT extract(epoch FROM max(until))::bigint FROM postbox.lease");
     let first_end = lease_end();
     let is_renewed = AtomicBool::new(false);
@@ -117,7 +116,7 @@ fn blocked_queries_time_out_and_the_relay_keeps_its_lease() {
         assert!(was_renewed);
     });
 
-    execute(database, &format!("COMMIT PREPARED '{database}'"));
+    outbox.sql(&format!("COMMIT PREPARED '{database}'"));
     relay.stdout.wait_for(&outbox.publish("after"));
 
     // The relay's own reads wait for the lock too. On a slow machine one times out, which begins a new term.

@@ -6,10 +6,8 @@
 
 use super::Client;
 use crate::commands::on_call::{QUOTED, Receiver};
-use crate::support::harness::{Folder, Running, until};
-use crate::support::outbox::Outbox;
-use crate::support::postgres::{execute, fresh};
-use postbox_testkit::services::{PgVersion, Postgres};
+use crate::support::harness::{Running, until};
+use crate::support::site::{Server, Site, extends_site};
 use serde_json::{Value, json};
 
 /// A tenant's name that needs escaping in HTML, SQL and URLs. Unescaped, it could also pass for the parameter `tenant=acme`.
@@ -17,18 +15,19 @@ pub(super) const ODD_NAME: &str = "<script>alert(1)</script> \"o'Neil\" a/b?tena
 
 /// Tenants that a table lists. Their webhook rejects each payload with `13` in it.
 pub(super) struct Shops {
-    pub(super) folder: Folder,
-    /// The database with the table `shops`.
-    listing: String,
+    /// Its database has the table `shops`.
+    site: Site,
 }
+
+extends_site!(Shops);
 
 impl Shops {
     /// Migrates the tenants. `dashboard_keys` go into `[dashboard]`.
     pub(super) fn new(names: &[&str], dashboard_keys: &str) -> Shops {
-        let (folder, listing) = fresh();
-        execute(&listing, "CREATE TABLE shops (name text, db text)");
+        let site = Site::new(Server::Postgres);
+        site.sql("CREATE TABLE shops (name text, db text)");
 
-        let url = Postgres::shared(PgVersion::installed()).url("{db}");
+        let url = site.postgres().url("{db}");
         let stream_keys = Receiver::start().stream_keys();
         let config = format!(
             "[tenants]
@@ -42,9 +41,9 @@ impl Shops {
              [stream.main]
              {stream_keys}"
         );
-        std::fs::write(folder.file("postbox.toml"), config).unwrap();
+        site.write_config(&config);
 
-        let shops = Shops { folder, listing };
+        let shops = Shops { site };
         for name in names {
             shops.add_unmigrated(name);
         }
@@ -53,8 +52,8 @@ impl Shops {
     }
 
     pub(super) fn add_unmigrated(&self, name: &str) {
-        let (_, database) = fresh();
-        execute(&self.listing, &format!("INSERT INTO shops VALUES ($name${name}$name$, '{database}')"));
+        let database = Site::new(Server::Postgres).database;
+        self.sql(&format!("INSERT INTO shops VALUES ($name${name}$name$, '{database}')"));
     }
 
     /// Returns the event's id.
@@ -80,7 +79,7 @@ impl Shops {
     fn connected(&self) -> usize {
         let select = "SELECT DISTINCT db FROM shops JOIN pg_stat_activity ON datname = db
                       WHERE backend_type = 'client backend'";
-        execute(&self.listing, select).len()
+        self.sql(select).len()
     }
 
     fn dashboard(&self, args: &[&str]) -> (Running, Client) {
@@ -189,7 +188,7 @@ fn a_request_needs_one_listed_tenant() {
 
 #[test]
 fn without_tenants_the_parameter_is_unknown() {
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let dashboard = outbox.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let api = Client::of(&dashboard);
 
@@ -229,7 +228,7 @@ fn a_failed_listing_is_a_problem_beside_the_last_result() {
     let (dashboard, api) = shops.dashboard(&[]);
     until("the tenant is healthy", || api.get("tenants")["health"] == "ok");
 
-    execute(&shops.listing, "ALTER TABLE shops RENAME TO gone");
+    shops.sql("ALTER TABLE shops RENAME TO gone");
     until("the listing fails", || column(&api.get("tenants")["problems"], "code") == json!(["listing"]));
 
     let summary = api.get("tenants");
@@ -246,7 +245,7 @@ fn a_failed_listing_is_a_problem_beside_the_last_result() {
         column(&problems, "stream") == json!([null, "main"]) && problems[1]["severity"] == "failing"
     });
 
-    execute(&shops.listing, "ALTER TABLE gone RENAME TO shops");
+    shops.sql("ALTER TABLE gone RENAME TO shops");
     until("the listing works again", || api.get("tenants")["health"] == "ok");
     relay.stop();
     dashboard.stop();
@@ -255,13 +254,14 @@ fn a_failed_listing_is_a_problem_beside_the_last_result() {
 #[test]
 fn a_request_does_not_wait_for_a_slow_survey() {
     let shops = Shops::new(&["acme"], "");
-    let database = execute(&shops.listing, "SELECT db FROM shops")[0][0].clone().unwrap();
+    let database = shops.value("SELECT db FROM shops");
+    let acme = Site::existing(&database);
     let (dashboard, api) = shops.dashboard(&[]);
 
-    // The lock blocks the survey. A prepared transaction keeps it after `execute` has closed its connection.
-    execute(&database, &format!("BEGIN; LOCK postbox.lease; PREPARE TRANSACTION '{database}'"));
+    // The lock blocks the survey. A prepared transaction keeps it after `sql` has closed its connection.
+    acme.sql(&format!("BEGIN; LOCK postbox.lease; PREPARE TRANSACTION '{database}'"));
     let waiting = api.get("tenants");
-    execute(&database, &format!("COMMIT PREPARED '{database}'"));
+    acme.sql(&format!("COMMIT PREPARED '{database}'"));
 
     assert_eq!(waiting["is_surveying"], true);
     assert_eq!(column(&waiting["problems"], "code"), json!(["surveying"]));

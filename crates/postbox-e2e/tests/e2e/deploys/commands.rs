@@ -1,13 +1,13 @@
 //! Tests `postbox consumers`: renaming a consumer, and backfilling its history, which is the outbox's earlier events.
 //!
-//! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
-//! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. Its
+//! A `DeploySite` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and
+//! waits for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. Its
 //! `follow(text, problem, name)` runs the command that `text` suggests after `problem`, with `name` for a placeholder.
 //! `on_both!` runs each function as a test on PostgreSQL and on MySQL.
 
-use super::{Server, Site};
-use crate::receive::on_both;
+use super::DeploySite;
 use crate::support::harness::until;
+use crate::support::site::{Server, on_both};
 use sqlx::{Connection, PgConnection, raw_sql};
 
 on_both!(
@@ -21,7 +21,7 @@ on_both!(
 );
 
 fn a_renamed_consumer_repeats_nothing(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let old = site.run("--consumer billing");
     site.deliver("first");
     assert_eq!(site.apply("billing"), "first");
@@ -47,7 +47,7 @@ fn a_renamed_consumer_repeats_nothing(server: Server) {
 }
 
 fn a_late_rename_merges_both_names(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let old = site.run("--consumer billing");
     site.deliver("first");
     site.apply("billing");
@@ -72,7 +72,7 @@ fn a_late_rename_merges_both_names(server: Server) {
 
 /// Only `new` has queued `paid`. After the merge, that event must still be between the two that both consumers had.
 fn a_merge_keeps_the_order_of_further_types(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     site.postbox("consumers add old --type placed --type shipped --yes");
     let running = site.run("--consumer new");
     site.deliver("placed paid shipped");
@@ -85,7 +85,7 @@ fn a_merge_keeps_the_order_of_further_types(server: Server) {
 /// While the batch waits for the lock, it has already passed the check that its list of consumers is current.
 #[test]
 fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
-    let site = Site::new(Server::Postgres);
+    let site = DeploySite::new(Server::Postgres);
     let running = site.run("--consumer old");
     site.deliver("first");
 
@@ -112,7 +112,7 @@ fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
 }
 
 fn a_renamed_consumer_keeps_its_position_in_a_broker(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let old = site.run(&format!("--config {}", site.broker_file(&[("billing", "")])));
     site.publish("first");
     site.wait_for_queued("billing", 1);
@@ -131,7 +131,7 @@ fn a_renamed_consumer_keeps_its_position_in_a_broker(server: Server) {
 }
 
 fn history_comes_first_and_only_to_its_consumer(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let running = site.run("--consumer billing");
     // A backfill stores 500 events per transaction, so 700 need more than one.
     let mut published = Vec::from_iter((0..700).map(|number| format!("e{number}")));
@@ -165,7 +165,7 @@ fn history_comes_first_and_only_to_its_consumer(server: Server) {
 
 /// The operator consents with `--allow-late`.
 fn history_does_not_follow_newer_effects_without_consent(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let running = site.run("--consumer billing");
     site.deliver("placed");
     let late = site.run("--consumer eager --consumer slow");
@@ -186,7 +186,7 @@ fn history_does_not_follow_newer_effects_without_consent(server: Server) {
 /// The inbox keeps ids for 30 days, so it cannot tell whether `billing` has applied an event of 40 days ago. The new
 /// consumer `search` has forgotten no ids, and so gets the event.
 fn history_that_the_inbox_may_have_forgotten_is_left_out(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let running = site.run("--consumer billing");
     site.sql(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)

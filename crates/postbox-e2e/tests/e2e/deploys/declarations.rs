@@ -4,17 +4,17 @@
 //! configuration with these consumers and their further keys. The first delivers straight to the queue, and the second
 //! through Redis.
 //!
-//! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
-//! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `follow_hint` runs
-//! the command that `postbox check` suggests for a problem, and asserts that the problem ends. `on_both!` runs each function
-//! as a test on PostgreSQL and on MySQL.
+//! A `DeploySite` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and
+//! waits for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `follow_hint`
+//! runs the command that `postbox check` suggests for a problem, and asserts that the problem ends. `on_both!` runs each
+//! function as a test on PostgreSQL and on MySQL.
 
+use super::DeploySite;
 use super::replica::Worker;
-use super::{Server, Site};
 use crate::monitoring::{address, metrics};
-use crate::receive::on_both;
 use crate::support::harness::until;
 use crate::support::hints::follow_hint;
+use crate::support::site::{Server, on_both};
 
 on_both!(
     an_old_leader_serves_the_consumers_of_other_files
@@ -28,7 +28,7 @@ on_both!(
 );
 
 fn an_old_leader_serves_the_consumers_of_other_files(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let old = site.lead(&format!("--config {}", site.queue_file(&[("billing", "")])));
     site.deliver("before");
 
@@ -43,7 +43,7 @@ fn an_old_leader_serves_the_consumers_of_other_files(server: Server) {
 }
 
 fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let old_options = format!("--config {}", site.queue_file(&[("billing", "event_types = ['placed']")]));
     let old = site.lead(&old_options);
     site.deliver("paid placed");
@@ -83,7 +83,7 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
 
 /// A receiver is the process that moves a broker's messages into a consumer's queue.
 fn a_receiver_serves_the_types_of_a_newer_one(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let old = site.lead(&format!("--config {}", site.broker_file(&[("billing", "event_types = ['placed']")])));
     site.publish("placed");
     site.wait_for_queued("billing", 1);
@@ -98,7 +98,7 @@ fn a_receiver_serves_the_types_of_a_newer_one(server: Server) {
 }
 
 fn a_worker_declares_a_consumer_without_a_file(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // A test `Worker` declares the given types, and adds a row to the table `effect` for each event that it applies.
     site.create_effects();
     site.call("subscribe('mail')").unwrap();
@@ -119,7 +119,7 @@ fn a_worker_declares_a_consumer_without_a_file(server: Server) {
 }
 
 fn the_first_file_can_be_rolled_back(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let file = format!("--config {}", site.queue_file(&[("billing", "retry.attempts_max = 3"), ("mail", "")]));
 
     for (options, event) in [("--consumer billing", "first"), (&file, "second"), ("--consumer billing", "third")] {
@@ -134,7 +134,7 @@ fn the_first_file_can_be_rolled_back(server: Server) {
 }
 
 fn a_bad_declaration_changes_nothing(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
 
     // Types must be a list of exact names that is not empty. `topics` must be a list too, `attempts_max` positive, and
     // `dead_blocks` a boolean. The last two cases are not valid JSON.
@@ -158,7 +158,7 @@ fn a_bad_declaration_changes_nothing(server: Server) {
 }
 
 fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     site.run(&format!("--config {}", site.queue_file(&[("mail", "events_max = 1")]))).stop();
 
     // A full queue would pause the stream. No running process declares `mail` now, so its limit is lifted for a week.
@@ -175,7 +175,7 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
 }
 
 fn consumers_that_an_earlier_release_dropped_stay_away(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // This marks the stream as configured by a file. In an earlier release, a file left out all consumers that it did
     // not name.
     site.lead(&format!("--config {}", site.broker_file(&[]))).stop();

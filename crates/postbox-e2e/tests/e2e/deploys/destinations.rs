@@ -8,47 +8,42 @@
 use crate::monitoring::{address, get, metrics, ready};
 use crate::support::harness::{Folder, Running, until};
 use crate::support::lease;
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use postbox_testkit::brokers::dynamodb::{DynamoDbLocal, transact};
 use postbox_testkit::brokers::{aws, mongodb};
-use postbox_testkit::services::{MariaDb, PgOptions, PgVersion, Postgres};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use serde_json::Value;
 
 const CONFLICT: &str = "different destinations";
 const METRIC: &str = "postbox_destination_conflict_seconds{stream=\"main\",sink=\"stdout\"}";
 
-/// One source. Each service has a file `NAME.toml`, and commands use that of the service `shop`.
-struct Site {
+/// Services that share one source. Each service has a file `NAME.toml`, and commands use that of the service `shop`.
+struct Services {
     folder: Folder,
     /// The part of the configuration that describes the source.
     source: String,
-    /// The server with the table `event`, for a source into which postbox does not publish.
-    server: Option<Postgres>,
+    /// The site with the table `event`, for a source into which postbox does not publish.
+    table: Option<Site>,
     dynamodb_table: Option<String>,
 }
 
-impl Site {
-    fn new(folder: Folder, source: &str) -> Site {
+impl Services {
+    fn new(folder: Folder, source: &str) -> Services {
         // A relay notices a replay when it renews its lease.
         let folder = folder.env(lease::VARIABLE, lease::SHORT);
-        let site = Site { folder, source: source.into(), server: None, dynamodb_table: None };
+        let services = Services { folder, source: source.into(), table: None, dynamodb_table: None };
 
-        std::fs::copy(site.folder.file(&site.configure("shop", "main")), site.folder.file("postbox.toml")).unwrap();
-        site.folder.ok(&["migrate"]);
-        site
+        std::fs::copy(services.folder.file(&services.configure("shop", "main")), services.folder.file("postbox.toml"))
+            .unwrap();
+        services.folder.ok(&["migrate"]);
+        services
     }
 
-    fn sqlite() -> Site {
-        Site::new(Folder::new(), "source.url = 'sqlite:shop.db'")
+    fn on(server: Server) -> Services {
+        Services::new(Site::new(server).folder, "")
     }
 
-    fn mysql() -> Site {
-        let database = MariaDb::shared().create_database();
-        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
-        Site::new(folder, &format!("source.schema = '{database}'"))
-    }
-
-    fn with_table(source: &str) -> Site {
+    fn with_table(source: &str) -> Services {
         // The WAL source creates its replication slot only on a server that has this limit.
         let extra = vec![("max_slot_wal_keep_size".into(), "1GB".into())];
         let server =
@@ -56,10 +51,11 @@ impl Site {
         let create = "CREATE TABLE event (
             id bigserial PRIMARY KEY, aggregate_type text, aggregate_id text, event_type text, payload json,
             created_at timestamptz DEFAULT now(), shop_at timestamptz, mail_at timestamptz)";
-        server.execute("postgres", create).unwrap();
+        let site = Site::on_own_server(server);
+        site.sql(create);
 
-        let site = Site::new(Folder::new().env("DATABASE_URL", &server.admin_url()), source);
-        Site { server: Some(server), ..site }
+        let services = Services::new(site.folder.clone(), source);
+        Services { table: Some(site), ..services }
     }
 
     /// Writes the service's file, and returns its name. A stream other than `main` gets its own done column.
@@ -89,7 +85,7 @@ impl Site {
         if let Some(table) = &self.dynamodb_table {
             return put_item(table, event_type);
         }
-        let Some(server) = &self.server else {
+        let Some(site) = &self.table else {
             return self.folder.ok(&["publish", "order", "1", event_type, "{}"]).stdout.trim().into();
         };
 
@@ -98,16 +94,12 @@ impl Site {
              VALUES ('order', '1', '{event_type}', '{{}}')
              RETURNING id"
         );
-        server.execute("postgres", &insert).unwrap()[0][0].clone().unwrap()
-    }
-
-    fn status(&self) -> Value {
-        self.folder.json(&["status", "--json"])[0].clone()
+        site.value(&insert)
     }
 
     /// Waits for this many recorded changes of destination. The first leader's destination counts as one.
     fn wait_for_changes(&self, count: usize) {
-        until("the leader is recorded", || self.status()["destination_changes"].get(count - 1).is_some());
+        until("the leader is recorded", || self.folder.status()["destination_changes"].get(count - 1).is_some());
     }
 
     /// Starts a leader and a standby, and waits until both have logged the conflict.
@@ -124,7 +116,7 @@ impl Site {
     }
 
     fn hint(&self) -> String {
-        self.status()["destination_conflict"]["hint"].as_str().unwrap().into()
+        self.folder.status()["destination_conflict"]["hint"].as_str().unwrap().into()
     }
 
     /// Runs the replay command that `text` suggests.
@@ -146,34 +138,34 @@ fn put_item(table: &str, event_type: &str) -> String {
 }
 
 /// At first, each service gets one of two events. After the operator has followed the hint, each has both.
-fn the_hint_separates_the_services(site: &Site) {
-    let (shop, mail) = site.start_both();
-    site.publish("order.first");
+fn the_hint_separates_the_services(services: &Services) {
+    let (shop, mail) = services.start_both();
+    services.publish("order.first");
     shop.stdout.wait_for("order.first");
-    assert!(site.folder.ok(&["status"]).stdout.contains(CONFLICT));
-    assert!(site.folder.ok(&["check"]).stdout.contains("warning: stream main: relays have"));
-    assert!(!site.hint().contains("replay"), "the leader has missed nothing");
+    assert!(services.folder.ok(&["status"]).stdout.contains(CONFLICT));
+    assert!(services.folder.ok(&["check"]).stdout.contains("warning: stream main: relays have"));
+    assert!(!services.hint().contains("replay"), "the leader has missed nothing");
 
     shop.stop();
-    site.publish("order.second");
+    services.publish("order.second");
     mail.stdout.wait_for("order.second");
-    let shop = site.start("shop", "main");
+    let shop = services.start("shop", "main");
     shop.stderr.wait_for(CONFLICT);
     mail.stop();
 
-    let hint = site.hint();
+    let hint = services.hint();
     assert!(hint.contains("rename [stream.main] in the service of mail"), "{hint}");
     // A stream with a new name has its own progress, and starts at the oldest event.
-    let mail = site.start("mail", "own");
+    let mail = services.start("mail", "own");
     mail.stdout.wait_for("order.first");
 
-    if site.dynamodb_table.is_some() {
+    if services.dynamodb_table.is_some() {
         // On DynamoDB the hint offers no replay, so `shop` gets the missed event through a new stream too.
         assert!(hint.contains("shop has missed events too, so rename its stream"), "{hint}");
         shop.stop();
-        site.start("shop", "renamed").stdout.wait_for("order.second");
+        services.start("shop", "renamed").stdout.wait_for("order.second");
     } else {
-        site.run_replay_in(&hint);
+        services.run_replay_in(&hint);
         shop.stdout.wait_for("order.second");
     }
 }
@@ -183,35 +175,35 @@ mod the_hint_separates_the_services {
 
     #[test]
     fn postgres() {
-        the_hint_separates_the_services(&Site::new(fresh().0, ""));
+        the_hint_separates_the_services(&Services::on(Server::Postgres));
     }
 
     #[test]
     fn sqlite() {
-        the_hint_separates_the_services(&Site::sqlite());
+        the_hint_separates_the_services(&Services::on(Server::Sqlite));
     }
 
     #[test]
     fn table() {
         let source = "source = { type = 'table', table = { name = 'event', done = 'shop_at' } }";
-        the_hint_separates_the_services(&Site::with_table(source));
+        the_hint_separates_the_services(&Services::with_table(source));
     }
 
     #[test]
     fn event_store() {
         let source = "source = { type = 'event_store', event_store = { name = 'event', position = 'id' } }";
-        the_hint_separates_the_services(&Site::with_table(source));
+        the_hint_separates_the_services(&Services::with_table(source));
     }
 
     #[test]
     fn wal() {
-        the_hint_separates_the_services(&Site::with_table("source = { type = 'wal', wal = { table = 'event' } }"));
+        the_hint_separates_the_services(&Services::with_table("source = { type = 'wal', wal = { table = 'event' } }"));
     }
 
     #[test]
     fn mongodb() {
         let folder = Folder::new().env("DATABASE_URL", &mongodb::shared_database().unwrap());
-        the_hint_separates_the_services(&Site::new(folder, ""));
+        the_hint_separates_the_services(&Services::new(folder, ""));
     }
 
     #[test]
@@ -219,40 +211,40 @@ mod the_hint_separates_the_services {
         let folder = aws::environment().iter().fold(Folder::new(), |folder, (name, value)| folder.env(name, value));
         let table = format!("outbox-{}", uuid::Uuid::now_v7());
         let source = DynamoDbLocal::shared().unwrap().source_config(&table);
-        the_hint_separates_the_services(&Site { dynamodb_table: Some(table), ..Site::new(folder, &source) });
+        the_hint_separates_the_services(&Services { dynamodb_table: Some(table), ..Services::new(folder, &source) });
     }
 }
 
 /// An outbox on MySQL has only one stream, so the services cannot each get their own.
 #[test]
 fn the_hint_joins_the_services_on_mysql() {
-    let site = Site::mysql();
-    let (shop, mail) = site.start_both();
-    site.publish("order.first");
+    let services = Services::on(Server::MySql);
+    let (shop, mail) = services.start_both();
+    services.publish("order.first");
     shop.stdout.wait_for("order.first");
 
-    let hint = site.hint();
+    let hint = services.hint();
     assert!(hint.contains("give all services the same [stream.main]"), "{hint}");
     mail.stop();
     shop.stop();
 
-    let both = site.start("both", "main");
-    site.run_replay_in(&hint);
+    let both = services.start("both", "main");
+    services.run_replay_in(&hint);
     both.stdout.wait_for("order.first");
 }
 
 /// Moves one time in each stored report far into the past. An old `since` makes a conflict exceed the 15 minutes (900 s)
 /// that a deploy may take. An old `expires` makes a destination count as unused until a relay reports it again.
-fn backdate(database: &str, field: &str) {
+fn backdate(site: &Site, field: &str) {
     let edited = format!(r#"regexp_replace(destinations, '"{field}":\d+', '"{field}":1', 'g')"#);
-    execute(database, &format!("UPDATE postbox.lease SET destinations = {edited}"));
+    site.sql(&format!("UPDATE postbox.lease SET destinations = {edited}"));
 }
 
 #[test]
 fn a_lasting_conflict_fails_the_check_but_not_readiness() {
-    let (folder, database) = fresh();
-    let site = Site::new(folder, "dashboard.listen = '127.0.0.1:0'");
-    let (shop, mail) = site.start_both();
+    let site = Site::new(Server::Postgres);
+    let services = Services::new(site.folder.clone(), "dashboard.listen = '127.0.0.1:0'");
+    let (shop, mail) = services.start_both();
 
     let line = shop.stderr.wait_for("dashboard: http://");
     let dashboard = line.split_once("http://").unwrap().1.split('/').next().unwrap();
@@ -263,8 +255,8 @@ fn a_lasting_conflict_fails_the_check_but_not_readiness() {
     };
     until("the dashboard warns", || shows("warning"));
 
-    backdate(&database, "since");
-    let check = site.folder.run(&["check"]);
+    backdate(&site, "since");
+    let check = services.folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("FAIL  stream main: relays have"), "{check:?}");
     until("the dashboard fails", || shows("failing"));
     for relay in [&shop, &mail] {
@@ -273,8 +265,8 @@ fn a_lasting_conflict_fails_the_check_but_not_readiness() {
     }
 
     mail.stop();
-    backdate(&database, "expires");
-    assert!(!site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    backdate(&site, "expires");
+    assert!(!services.folder.ok(&["check"]).stdout.contains(CONFLICT));
     shop.stderr.wait_for("the same destination again");
     assert!(metrics(&address(&shop))[METRIC] < 1.0);
 }
@@ -282,8 +274,8 @@ fn a_lasting_conflict_fails_the_check_but_not_readiness() {
 /// If only the host names differ, they may lead to one server. So even a lasting conflict passes `postbox check`.
 #[test]
 fn two_names_of_one_server_only_warn() {
-    let (folder, database) = fresh();
-    let site = Site::new(folder, "");
+    let site = Site::new(Server::Postgres);
+    let services = Services::new(site.folder.clone(), "");
     let webhook = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = webhook.local_addr().unwrap().port();
     let start = |host: &str| {
@@ -292,60 +284,60 @@ fn two_names_of_one_server_only_warn() {
              webhook = {{ url = 'http://{host}:{port}/', allow_private = true, sign = false }}"
         );
         let file = format!("{host}.toml");
-        std::fs::write(site.folder.file(&file), config).unwrap();
-        site.folder.relay(&["--config", &file])
+        std::fs::write(services.folder.file(&file), config).unwrap();
+        services.folder.relay(&["--config", &file])
     };
 
     let first = start("127.0.0.1");
     let second = start("localhost");
     first.stderr.wait_for(CONFLICT);
-    backdate(&database, "since");
-    assert!(site.folder.ok(&["check"]).stdout.contains(CONFLICT));
-    assert!(site.hint().starts_with("give all relays the same host names"));
+    backdate(&site, "since");
+    assert!(services.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    assert!(services.hint().starts_with("give all relays the same host names"));
 
     second.stop();
     let _renamed = start("127.0.0.1");
-    backdate(&database, "expires");
+    backdate(&site, "expires");
     first.stderr.wait_for("the same destination again");
 }
 
 #[test]
 fn an_edit_and_a_restart_are_no_conflict_even_after_a_crash() {
-    let site = Site::sqlite();
-    let before = site.start("shop", "main");
-    site.wait_for_changes(1);
+    let services = Services::on(Server::Sqlite);
+    let before = services.start("shop", "main");
+    services.wait_for_changes(1);
     before.kill();
 
-    let after = site.start("edited", "main");
-    site.wait_for_changes(2);
+    let after = services.start("edited", "main");
+    services.wait_for_changes(2);
 
-    assert!(!site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    assert!(!services.folder.ok(&["check"]).stdout.contains(CONFLICT));
     after.stderr.wait_for("previous relay shop");
     assert!(!after.stderr.text().contains(CONFLICT));
 }
 
 /// The second event is older than the run that sends it to the wrong destination.
-fn trace_names_the_destination_and_the_replay(site: &Site) {
-    let first = site.publish("order.first");
-    site.once("shop");
-    let second = site.publish("order.second");
-    site.once("mail");
+fn trace_names_the_destination_and_the_replay(services: &Services) {
+    let first = services.publish("order.first");
+    services.once("shop");
+    let second = services.publish("order.second");
+    services.once("mail");
     // So far this looks like an edited configuration. It becomes a conflict when `shop` reports again after `mail`.
-    assert!(site.status()["destination_conflict"].is_null());
+    assert!(services.folder.status()["destination_conflict"].is_null());
 
     // A run without work may end before it has the lease.
-    site.publish("order.third");
-    site.once("shop");
+    services.publish("order.third");
+    services.once("shop");
 
-    let status = site.status();
+    let status = services.folder.status();
     assert_eq!(status["destination_conflict"]["is_lasting"], false, "{status}");
     for (position, id) in [&first, &second].into_iter().enumerate() {
-        let sent_to = &site.folder.json(&["trace", id, "--json"])[0]["sent_to"];
+        let sent_to = &services.folder.json(&["trace", id, "--json"])[0]["sent_to"];
         assert_eq!(sent_to, status["destination_changes"][position]["destination"].as_str().unwrap());
     }
 
-    site.run_replay_in(&site.folder.ok(&["trace", &second]).stdout);
-    let replayed = site.once("shop");
+    services.run_replay_in(&services.folder.ok(&["trace", &second]).stdout);
+    let replayed = services.once("shop");
     assert!(replayed.contains("order.second") && !replayed.contains("order.first"), "{replayed}");
 }
 
@@ -354,28 +346,28 @@ mod trace_names_the_destination_and_the_replay {
 
     #[test]
     fn postgres() {
-        trace_names_the_destination_and_the_replay(&Site::new(fresh().0, ""));
+        trace_names_the_destination_and_the_replay(&Services::on(Server::Postgres));
     }
 
     #[test]
     fn sqlite() {
-        trace_names_the_destination_and_the_replay(&Site::sqlite());
+        trace_names_the_destination_and_the_replay(&Services::on(Server::Sqlite));
     }
 
     #[test]
     fn mysql() {
-        trace_names_the_destination_and_the_replay(&Site::mysql());
+        trace_names_the_destination_and_the_replay(&Services::on(Server::MySql));
     }
 }
 
 #[test]
 fn relays_that_divide_their_tenants_notice_each_other() {
     let tenants = "tenants = { query = \"SELECT 'acme'\", schema = '{tenant}', probe_interval = '300ms' }";
-    let site = Site::new(fresh().0, tenants);
-    let (shop, _mail) = site.start_both();
+    let services = Services::new(Site::new(Server::Postgres).folder, tenants);
+    let (shop, _mail) = services.start_both();
 
-    assert_eq!(site.status()["tenant_state"], "warning");
-    assert!(site.folder.ok(&["check"]).stdout.contains(CONFLICT));
+    assert_eq!(services.folder.status()["tenant_state"], "warning");
+    assert!(services.folder.ok(&["check"]).stdout.contains(CONFLICT));
     until("the metric shows the conflict", || metrics(&address(&shop))[METRIC] > 0.0);
 }
 
@@ -391,7 +383,8 @@ fn changes_after(folder: &Folder, configurations: &[&str]) -> Vec<Value> {
 
 #[test]
 fn no_sink_and_the_queue_are_one_destination() {
-    let changes = changes_after(&fresh().0, &["", "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'"]);
+    let site = Site::new(Server::Postgres);
+    let changes = changes_after(&site.folder, &["", "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'"]);
 
     assert_eq!(changes.len(), 1, "{changes:?}");
 }
@@ -406,27 +399,27 @@ fn a_webhooks_url_counts_and_its_secrets_are_not_stored() {
         )
     };
 
-    let (folder, database) = fresh();
-    let changes = changes_after(&folder, &[&config("a", "1"), &config("a", "2"), &config("b", "2")]);
+    let site = Site::new(Server::Postgres);
+    let changes = changes_after(&site.folder, &[&config("a", "1"), &config("a", "2"), &config("b", "2")]);
     // The first URL and the new path count. The new token does not change the destination.
     assert_eq!(changes.len(), 2, "{changes:?}");
 
-    let stored = execute(&database, "SELECT destinations FROM postbox.lease")[0][0].clone().unwrap();
+    let stored = site.value("SELECT destinations FROM postbox.lease");
     assert!(stored.contains("webhook 127.0.0.1:") && !stored.contains("secret"), "{stored}");
 }
 
 #[test]
 fn a_relay_on_older_side_tables_begins_to_compare_after_the_migration() {
-    let site = Site::with_table("source = { type = 'table', table = { name = 'event', done = 'shop_at' } }");
+    let services = Services::with_table("source = { type = 'table', table = { name = 'event', done = 'shop_at' } }");
     let downgrade = "ALTER TABLE postbox.table_lease DROP COLUMN destinations;
         DELETE FROM postbox.migration WHERE part = 'table_source' AND version >= 5";
-    site.server.as_ref().unwrap().execute("postgres", downgrade).unwrap();
+    services.table.as_ref().unwrap().sql(downgrade);
 
-    let relay = site.start("shop", "main");
-    site.publish("order.first");
+    let relay = services.start("shop", "main");
+    services.publish("order.first");
     relay.stdout.wait_for("order.first");
-    assert!(site.folder.ok(&["check"]).stdout.contains("destinations needs newer side tables"));
+    assert!(services.folder.ok(&["check"]).stdout.contains("destinations needs newer side tables"));
 
-    site.folder.ok(&["migrate"]);
-    site.wait_for_changes(1);
+    services.folder.ok(&["migrate"]);
+    services.wait_for_changes(1);
 }

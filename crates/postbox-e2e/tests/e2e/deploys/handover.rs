@@ -3,12 +3,12 @@
 //! To take a stream back is to deliver to the queues again, including what the consumers have missed. A file is a
 //! configuration file. With `broker_file(&[])`, events go to Redis and no consumer reads them.
 //!
-//! A `Site` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and waits
-//! for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `on_both!` runs each
-//! function as a test on PostgreSQL and on MySQL.
+//! A `DeploySite` is a database with an outbox and a queue. Its `deliver` publishes one event per word, with that type, and
+//! waits for the relay. Its `apply` acts as a consumer's worker, and returns the types of the applied events. `on_both!`
+//! runs each function as a test on PostgreSQL and on MySQL.
 
-use super::{Server, Site};
-use crate::receive::on_both;
+use super::DeploySite;
+use crate::support::site::{Server, on_both};
 
 on_both!(
     a_file_takes_the_stream_back_in_order
@@ -18,8 +18,8 @@ on_both!(
 );
 
 /// A site whose consumer has received `first`, while `second` waits in a broker and `third` in the outbox.
-fn after_a_broker(server: Server) -> Site {
-    let site = Site::new(server);
+fn after_a_broker(server: Server) -> DeploySite {
+    let site = DeploySite::new(server);
     // `run` starts `postbox run` with the given options, and `lead` also waits until its relay has the lease.
     let direct = site.lead("--consumer billing");
     site.deliver("first");
@@ -67,7 +67,7 @@ fn a_command_takes_the_stream_back(server: Server) {
 
 /// `shop.paid` is a topic only under the file's route. The consumer must still get those events once no relay has the file.
 fn a_dropped_files_topics_keep_their_meaning(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     let stream = "sink = 'queue'\nroutes = [{ topic = 'shop.{event_type}' }]";
     let file = site.file(stream, "from = 'queue'", &[("billing", ""), ("mail", "topics = ['shop.paid']")]);
     site.lead(&format!("--config {file}")).stop();
@@ -85,7 +85,7 @@ fn a_dropped_files_topics_keep_their_meaning(server: Server) {
 }
 
 fn a_topic_that_is_left_behind_is_named(server: Server) {
-    let site = Site::new(server);
+    let site = DeploySite::new(server);
     // The default topic is the aggregate type. The consumers of `broker_file` read only the topic `site.database`.
     let reports = format!("{}_report", site.database);
     let direct = site.run("--consumer billing");

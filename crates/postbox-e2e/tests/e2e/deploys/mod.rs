@@ -1,57 +1,36 @@
 //! Tests of deployments that change consumers, event types, configuration files and sinks while events flow. This file has
-//! their fixture, [`Site`].
+//! their fixture, [`DeploySite`].
 
 mod commands;
 mod declarations;
+mod default_policy;
 mod destinations;
 mod handover;
 mod installations;
 mod replica;
 mod seeded;
 
-use crate::receive::Server;
-use crate::support::harness::{Folder, Running, until};
-use crate::support::lease;
+use crate::support::harness::{Running, until};
+use crate::support::site::{Server, Site, extends_site};
 use postbox_testkit::brokers::redis::{self, Redis};
-use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use postbox_testkit::unique_name;
 
-/// A database with an outbox and a queue, and a folder without a default configuration file.
-pub(crate) struct Site {
-    pub(crate) folder: Folder,
-    pub(crate) server: Server,
-    /// Also the aggregate type of the events, so that their topic on a shared broker is unique.
-    pub(crate) database: String,
-    pub(crate) schema: String,
-    pub(crate) url: String,
+/// A site with an outbox and a queue, and without a default configuration file.
+///
+/// The database's name is also the aggregate type of the events, so that their topic on a shared broker is unique.
+pub(crate) struct DeploySite {
+    pub(crate) site: Site,
 }
 
-impl Site {
-    pub(crate) fn new(server: Server) -> Site {
-        let url = match server {
-            Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
-            Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
-        };
-        let database = url.rsplit('/').next().unwrap().to_owned();
-        let schema = if server == Server::Postgres { "postbox" } else { &database }.to_owned();
+extends_site!(DeploySite);
 
+impl DeploySite {
+    pub(crate) fn new(server: Server) -> DeploySite {
         // The lease is short, because relays are killed and evicted. Commands start with an empty environment, so the
         // shell script that `run` starts needs a `PATH`.
-        let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__SOURCE__SCHEMA", &schema);
-        let folder = folder.env(lease::VARIABLE, lease::SHORT).env("PATH", "/usr/bin:/bin");
-        folder.ok(&["migrate", "outbox", "queue"]);
-
-        Site { folder, server, database, schema, url }
-    }
-
-    /// Runs SQL and returns its rows. On MySQL, `postbox.` stands for the site's database.
-    pub(crate) fn sql(&self, sql: &str) -> Vec<Vec<String>> {
-        self.server.run(&self.database, sql).unwrap()
-    }
-
-    pub(crate) fn call(&self, routine: &str) -> Result<Vec<Vec<String>>, String> {
-        let keyword = if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" };
-        self.server.run(&self.database, &format!("{keyword} postbox.{routine}"))
+        let site = Site::new(server).with_short_lease().env("PATH", "/usr/bin:/bin");
+        site.folder.ok(&["migrate", "outbox", "queue"]);
+        DeploySite { site }
     }
 
     /// Runs a command that must succeed, and returns all its output.
@@ -97,7 +76,7 @@ impl Site {
         running
     }
 
-    /// Publishes one event of each type, for a single aggregate.
+    /// Publishes one event of each type, for a single aggregate. Unlike [`Site::publish`], this uses SQL.
     pub(crate) fn publish(&self, types: &str) {
         let rows = Vec::from_iter(types.split(' ').map(|name| format!("('{}', '1', '{name}', '1')", self.database)));
         self.sql(&format!(
@@ -109,7 +88,7 @@ impl Site {
     /// Publishes events, and waits until the stream has recorded them as published.
     pub(crate) fn deliver(&self, types: &str) {
         self.publish(types);
-        until("the events are published", || self.folder.json(&["status", "--json"])[0]["pending"] == 0);
+        self.wait_for_status("pending", 0);
     }
 
     /// Applies all that is due, as a worker in SQL does, and returns the types in that order.

@@ -2,7 +2,7 @@
 //!
 //! A worker declares its consumer by storing its name and event types in the database, so that relays fill its queue.
 
-use super::{Server, Site};
+use super::DeploySite;
 use crate::support::harness::{Running, until};
 use postbox::worker::{Declaration, HandlerError, QueuedEvent};
 use sqlx::{AssertSqlSafe, Pool, Transaction, raw_sql};
@@ -36,7 +36,7 @@ pub(super) struct Replica {
 
 impl Replica {
     /// Returns once its workers have declared their consumers. A relay without a file may be refused, and exit.
-    pub(super) fn start(site: &Site, release: &Release) -> Replica {
+    pub(super) fn start(site: &DeploySite, release: &Release) -> Replica {
         let keys =
             Vec::from_iter(release.consumers.iter().map(|(name, types)| (name, format!("event_types = {types:?}"))));
         let tables = Vec::from_iter(keys.iter().map(|(name, keys)| (name.as_str(), keys.as_str())));
@@ -80,7 +80,7 @@ struct WorkerThread {
 }
 
 impl Worker {
-    pub(super) fn start(site: &Site, consumer: &str, types: Vec<&'static str>) -> Worker {
+    pub(super) fn start(site: &DeploySite, consumer: &str, types: Vec<&'static str>) -> Worker {
         // Other replicas may have declared the consumer already, so only a later time shows this worker's declaration.
         let last_declared = format!(
             "SELECT coalesce(max(declared_us), 0)
@@ -92,7 +92,7 @@ impl Worker {
 
         let (stop, stopped) = oneshot::channel();
         let url = site.url.clone();
-        let schema = site.schema.clone();
+        let schema = site.schema().to_owned();
         let name = consumer.to_owned();
         let server = site.server;
 
@@ -117,9 +117,10 @@ impl Worker {
         }
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            match server {
-                Server::Postgres => runtime.block_on(async { work!(sqlx::Postgres) }),
-                Server::MySql => runtime.block_on(async { work!(sqlx::MySql) }),
+            if server.is_postgres() {
+                runtime.block_on(async { work!(sqlx::Postgres) })
+            } else {
+                runtime.block_on(async { work!(sqlx::MySql) })
             }
         });
 
@@ -137,7 +138,7 @@ impl Drop for Worker {
     }
 }
 
-impl Site {
+impl DeploySite {
     pub(super) fn create_effects(&self) {
         self.sql("CREATE TABLE effect (id serial PRIMARY KEY, consumer varchar(20), number int)");
     }

@@ -7,9 +7,10 @@
 //! A replica is a relay with workers, which declare their event types in the database. An effect is the row that a worker
 //! writes for an event. `consumers take-back` makes a stream deliver to the queues again, after a broker.
 
+use super::DeploySite;
 use super::replica::{Release, Replica, Setup};
-use super::{Server, Site};
 use crate::support::harness::{eventually, until};
+use crate::support::site::Server;
 use postbox_engine::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -50,7 +51,7 @@ fn run_all(seeds: Range<u64>) {
 }
 
 fn run(seed: u64) {
-    let site = &Site::new(if seed.is_multiple_of(2) { Server::Postgres } else { Server::MySql });
+    let site = &DeploySite::new(if seed.is_multiple_of(2) { Server::Postgres } else { Server::MySql });
     let next_number = &AtomicUsize::new(0);
     site.create_effects();
 
@@ -84,7 +85,7 @@ fn run(seed: u64) {
 }
 
 /// Publishes one event of each type. An event's number decides its type and its aggregate.
-fn publish(site: &Site, first: usize) {
+fn publish(site: &DeploySite, first: usize) {
     // The aggregate type is the database's name, which makes the topic unique on the shared broker.
     let row = |(name, number): (&&str, usize)| {
         format!("('{}', '{}', '{name}', '{number}')", site.database, number % AGGREGATES)
@@ -97,7 +98,7 @@ fn publish(site: &Site, first: usize) {
 struct Run<'a> {
     seed: u64,
     rng: Rng,
-    site: &'a Site,
+    site: &'a DeploySite,
     next_number: &'a AtomicUsize,
     /// Each service's replicas, oldest first.
     services: [Vec<Replica>; 2],

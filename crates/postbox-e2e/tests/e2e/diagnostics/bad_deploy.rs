@@ -3,10 +3,9 @@
 //! The worker is `billing.py`. After two attempts, an event is dead: it stays in the queue until an operator retries it.
 
 use crate::dashboard::{browser, tokens};
-use crate::support::harness::{Folder, Running, until};
-use crate::support::postgres::{execute, fresh};
+use crate::support::harness::{Running, until};
+use crate::support::site::{Server, Site};
 use crate::support::terminal::ROOT;
-use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::{Command, Stdio};
 
 const CONFIGURATION: &str = "
@@ -21,31 +20,31 @@ retry = { base = '1ms', attempts_max = 2 }
 listen = '127.0.0.1:0'
 ";
 
-struct Shop {
+/// A running relay, and the site on which versions of the worker are deployed.
+struct Service {
     relay: Running,
-    folder: Folder,
-    database: String,
+    site: Site,
 }
 
-impl Shop {
-    fn start() -> Shop {
+impl Service {
+    fn start() -> Service {
         crate::libraries::prepare("python");
 
-        let (folder, database) = fresh();
-        std::fs::write(folder.file("postbox.toml"), CONFIGURATION.to_owned() + &tokens()).unwrap();
-        std::fs::write(folder.file("billing.py"), include_str!("billing.py")).unwrap();
-        folder.ok(&["migrate"]);
-        execute(&database, "CREATE TABLE invoices (order_id text)");
+        let site = Site::new(Server::Postgres);
+        site.write_config(&(CONFIGURATION.to_owned() + &tokens()));
+        std::fs::write(site.folder.file("billing.py"), include_str!("billing.py")).unwrap();
+        site.folder.ok(&["migrate"]);
+        site.sql("CREATE TABLE invoices (order_id text)");
 
-        Shop { relay: folder.leading_relay(), folder, database }
+        Service { relay: site.folder.leading_relay(), site }
     }
 
     /// Starts the worker. Unless `version` is `fixed`, its handler `bill` raises `LookupError: order ID has no MARKUP`.
     /// `MARKUP` is an HTML tag, which the dashboard must show as text.
     fn deploy(&self, version: &str) -> Running {
         let mut python = Command::new(format!("{ROOT}/clients/python/.venv/bin/python"));
-        python.arg(self.folder.file("billing.py")).arg(version).env("MARKUP", browser::MARKUP);
-        python.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(&self.database));
+        python.arg(self.site.folder.file("billing.py")).arg(version).env("MARKUP", browser::MARKUP);
+        python.env("DATABASE_URL", &self.site.url);
         python.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
         Running::new(python.spawn().unwrap())
@@ -56,11 +55,11 @@ impl Shop {
             r#"SELECT postbox.publish('order', id::text, 'order.placed', '{{"card": "confidential"}}'::jsonb)
                FROM generate_series({first}, {last}) id"#
         );
-        execute(&self.database, &publish);
+        self.site.sql(&publish);
     }
 
     fn count(&self, rows: &str) -> usize {
-        execute(&self.database, &format!("SELECT 1 FROM {rows}")).len()
+        self.site.sql(&format!("SELECT 1 FROM {rows}")).len()
     }
 
     /// Lets the broken worker kill this many events, and returns its log.
@@ -85,80 +84,81 @@ impl Shop {
 
 #[test]
 fn the_overview_leads_to_the_failing_line_and_one_retry_full_tier() {
-    let shop = Shop::start();
+    let service = Service::start();
 
-    let log = shop.kill_events(500);
+    let log = service.kill_events(500);
     // A thousand failed attempts must neither flood the log nor reveal a payload.
     assert!(log.lines().count() < 200, "{log}");
     assert!(log.contains("dead") && !log.contains("confidential"), "{log}");
 
     // No worker runs, so this event stays in the queue. The relay is up to date, so the browser test can check that the
     // dashboard's lag shows the consumer's 14 minutes.
-    shop.place_orders(501, 501);
-    until("the last event is queued", || shop.count("postbox.queue") == 501);
-    execute(&shop.database, "UPDATE postbox.queue SET received_at = now() - interval '14 minutes'");
+    service.place_orders(501, 501);
+    until("the last event is queued", || service.count("postbox.queue") == 501);
+    service.site.sql("UPDATE postbox.queue SET received_at = now() - interval '14 minutes'");
 
     // `tests/browser/bad-deploy.test.mjs` checks the dashboard, and retries the dead events there.
-    browser::run(&mut browser::tests_of("bad-deploy", &shop.relay));
-    shop.assert_fix_bills_once(501);
+    browser::run(&mut browser::tests_of("bad-deploy", &service.relay));
+    service.assert_fix_bills_once(501);
 }
 
 #[test]
 fn the_hint_in_the_workers_log_retries_the_dead_events() {
-    let shop = Shop::start();
-    let log = shop.kill_events(3);
+    let service = Service::start();
+    let log = service.kill_events(3);
     assert!(log.contains("postbox events retry --consumer billing"), "{log}");
 
-    shop.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
-    shop.assert_fix_bills_once(3);
+    service.site.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
+    service.assert_fix_bills_once(3);
 }
 
 #[test]
 fn commands_print_the_stack_below_their_tables() {
-    let shop = Shop::start();
-    shop.kill_events(1);
+    let service = Service::start();
+    service.kill_events(1);
 
-    let list = shop.folder.ok(&["events", "list", "--state", "dead"]).stdout;
+    let list = service.site.folder.ok(&["events", "list", "--state", "dead"]).stdout;
     assert!(list.contains("LookupError") && !list.contains("billing.py"), "{list}");
 
     let (id, _) = list.lines().nth(1).unwrap().split_once(' ').unwrap();
     for command in [&["events", "show", id][..], &["trace", id]] {
-        let output = shop.folder.ok(command).stdout;
+        let output = service.site.folder.ok(command).stdout;
         assert!(output.lines().any(|line| line.starts_with("  |   File") && line.ends_with("in bill")), "{output}");
     }
 }
 
 #[test]
 fn a_groups_pattern_is_recorded_as_the_option_that_selects_it() {
-    let shop = Shop::start();
-    shop.kill_events(3);
+    let service = Service::start();
+    service.kill_events(3);
 
     let pattern = "LookupError: order * has no *";
-    assert_eq!(shop.folder.json(&["events", "retry", "--error-pattern", pattern, "--yes", "--json"])["changed"], 3);
+    let retried = service.site.folder.json(&["events", "retry", "--error-pattern", pattern, "--yes", "--json"]);
+    assert_eq!(retried["changed"], 3);
 
-    let log = shop.folder.ok(&["events", "log"]).stdout;
+    let log = service.site.folder.ok(&["events", "log"]).stdout;
     assert!(log.contains(&format!("--error-pattern {pattern:?}")), "{log}");
 }
 
 /// A bare retry has neither `--consumer` nor `--stream`. It works here because only the consumer has dead events.
 #[test]
 fn a_bare_retry_finds_the_consumer() {
-    let shop = Shop::start();
-    shop.folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
-    shop.kill_events(3);
+    let service = Service::start();
+    service.site.folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
+    service.kill_events(3);
 
-    assert_eq!(shop.folder.json(&["events", "retry", "--yes", "--json"])["changed"], 3);
-    shop.assert_fix_bills_once(3);
+    assert_eq!(service.site.folder.json(&["events", "retry", "--yes", "--json"])["changed"], 3);
+    service.assert_fix_bills_once(3);
 }
 
 #[test]
 fn a_bare_retry_does_not_choose_between_a_stream_and_a_consumer() {
-    let shop = Shop::start();
-    shop.kill_events(1);
-    shop.relay.stop();
+    let service = Service::start();
+    service.kill_events(1);
+    service.relay.stop();
 
     // An oversized event gives the stream a dead event too, so the command refuses the ambiguous retry as a usage error.
-    let folder = shop.folder.env("POSTBOX__STREAM__MAIN__EVENT_BYTES_MAX", "1KiB");
+    let folder = service.site.folder.env("POSTBOX__STREAM__MAIN__EVENT_BYTES_MAX", "1KiB");
     folder.ok(&["publish", "order", "large", "order.placed", &format!("\"{}\"", "x".repeat(2_000))]);
     folder.run(&["relay", "--once"]).failed_with(3, &["dead"]);
 

@@ -1,7 +1,7 @@
 //! Hints about a broker's setup. Each test causes a fault, follows its hint, and checks that no event is lost.
 
 use crate::support::harness::until;
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use postbox_testkit::brokers::Target;
 use postbox_testkit::brokers::rabbitmq::Queue;
 use postbox_testkit::services::{Kafka, KafkaOptions, TcpProxy};
@@ -22,9 +22,9 @@ fn an_ignoring_route_releases_an_unbound_rabbitmq_event() {
     );
     runtime.block_on(bind).unwrap();
 
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let configure = |first_route: &str| {
-        outbox.configure(&format!(
+        outbox.write_config(&format!(
             "[stream.main]\nsink = 'rabbitmq'\nroutes = [{first_route}{{ topic = '{}.{{event_type}}' }}]\n\
              [stream.main.rabbitmq]\nexchange = 'amq.direct'\n{}",
             queue.name,
@@ -68,15 +68,15 @@ fn the_hint_for_ignored_events_also_brings_those_of_another_service() {
     let brokers = format!("kafka.brokers = '{}'\n", kafka.bootstrap());
     let stream = format!("[stream.main]\nsink = 'kafka'\nroutes = [{{ topic = '{topic}' }}]\n{brokers}");
 
-    let other_service = Outbox::sqlite();
-    other_service.configure(&stream);
+    let other_service = Site::outbox(Server::Sqlite);
+    other_service.write_config(&stream);
     other_service.publish("order.paid");
     let _other_relay = other_service.folder.leading_relay();
 
     // This service publishes to the same topic, and consumes it.
-    let service = Outbox::postgres();
+    let service = Site::outbox(Server::Postgres);
     let deploy = |event_types: &str| {
-        service.configure(&format!(
+        service.write_config(&format!(
             "{stream}[receive.billing]\nfrom = 'kafka'\ntopics = ['{topic}']\ngroup = '{topic}'\n\
              event_types = [{event_types}]\n{brokers}"
         ));
@@ -141,13 +141,13 @@ fn correcting_advertised_listeners_ends_a_kafka_outage_full_tier() {
     kafka.create_topic("order", 1, &[]).unwrap();
     let brokers = format!("brokers = '{}'\n", kafka.bootstrap());
 
-    let producer = Outbox::sqlite();
-    producer.configure(&format!("[stream.main]\nsink = 'kafka'\n[stream.main.kafka]\n{brokers}"));
+    let producer = Site::outbox(Server::Sqlite);
+    producer.write_config(&format!("[stream.main]\nsink = 'kafka'\n[stream.main.kafka]\n{brokers}"));
     producer.publish("order.placed");
     producer.publish("order.paid");
 
-    let consumer = Outbox::postgres();
-    consumer.configure(&format!(
+    let consumer = Site::outbox(Server::Postgres);
+    consumer.write_config(&format!(
         "[receive.billing]\nfrom = 'kafka'\ntopics = ['order']\n[receive.billing.kafka]\n{brokers}"
     ));
     consumer.folder.ok(&["migrate"]);
@@ -166,7 +166,7 @@ fn correcting_advertised_listeners_ends_a_kafka_outage_full_tier() {
     until("both events are received", || {
         consumer.number("SELECT count(*) FROM postbox.queue_event WHERE event_type LIKE 'order.%'") == 2
     });
-    producer.wait_for("pending", 0);
+    producer.wait_for_status("pending", 0);
     relay.stop();
     receiver.stop();
 

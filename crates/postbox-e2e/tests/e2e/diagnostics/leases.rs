@@ -2,12 +2,12 @@
 //!
 //! The lease is the time-limited lock that lets one relay send. On SQLite, a killed relay keeps it until it expires.
 
-use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::site::{Site, on_both_databases};
 
 on_both_databases!(a_restarted_relay_does_not_call_itself_another_relay);
 
-fn a_restarted_relay_does_not_call_itself_another_relay(outbox: &Outbox) {
-    outbox.configure("[relay]\nname = 'only'");
+fn a_restarted_relay_does_not_call_itself_another_relay(outbox: &Site) {
+    outbox.write_config("[relay]\nname = 'only'");
     // It stands for a process whose host has failed. PostgreSQL would notice a kill at once.
     let _predecessor = outbox.folder.leading_relay();
 

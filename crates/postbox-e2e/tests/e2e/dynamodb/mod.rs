@@ -11,41 +11,40 @@ use postbox::Event;
 use postbox::dynamodb::Outbox;
 use postbox_testkit::brokers::aws;
 use postbox_testkit::brokers::dynamodb::{DynamoDbLocal, transact};
-use serde_json::Value;
 
 /// Events of any other type are dead.
 const ONLY_ORDERS: &str = "routes = [{ event_type = \"order.*\", topic = \"orders\" }]\n";
 
 /// A service's outbox table, and the folder in which `postbox` runs.
-struct Shop {
+struct DynamoSource {
     folder: Folder,
     table: String,
 }
 
-impl Shop {
+impl DynamoSource {
     /// `stream` has further TOML keys for the stream. The source must ignore `DATABASE_URL`, which names a server that does
     /// not exist.
-    fn new(stream: &str) -> Shop {
+    fn new(stream: &str) -> DynamoSource {
         let port = postbox_testkit::services::free_port().unwrap();
         let folder = Folder::new()
             .env("DATABASE_URL", &format!("mysql://127.0.0.1:{port}/other"))
             .env(lease::VARIABLE, lease::LONG);
         let folder = aws::environment().iter().fold(folder, |folder, (name, value)| folder.env(name, value));
 
-        let shop = Shop { folder, table: format!("outbox-{}", uuid::Uuid::now_v7()) };
+        let shop = DynamoSource { folder, table: format!("outbox-{}", uuid::Uuid::now_v7()) };
         shop.configure("main", stream);
         shop
     }
 
-    fn migrated(stream: &str) -> Shop {
-        let shop = Shop::new(stream);
+    fn migrated(stream: &str) -> DynamoSource {
+        let shop = DynamoSource::new(stream);
         shop.folder.ok(&["migrate"]);
         shop
     }
 
     /// See [`lease::SHORT`].
-    fn with_short_lease(self) -> Shop {
-        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
+    fn with_short_lease(self) -> DynamoSource {
+        DynamoSource { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
     }
 
     fn configure(&self, name: &str, stream: &str) {
@@ -69,12 +68,8 @@ impl Shop {
         self.put(&Outbox::item_per_aggregate(&self.table), &Event::new("order", aggregate, kind).json_text("[7]"))
     }
 
-    fn status(&self) -> Value {
-        self.folder.json(&["status", "--json"])[0].clone()
-    }
-
     fn wait_for(&self, count: &str, value: u64) {
-        until(&format!("{count} is {value}"), || self.status()[count] == value);
+        until(&format!("{count} is {value}"), || self.folder.status()[count] == value);
     }
 }
 
@@ -86,8 +81,8 @@ fn printed_position(relay: &Running, id: &str) -> usize {
 
 #[test]
 fn the_example_is_delivered_in_order() {
-    let shop = Shop::new("");
-    let orders = Shop::migrated(""); // any table with the key `pk` can hold the orders
+    let shop = DynamoSource::new("");
+    let orders = DynamoSource::migrated(""); // any table with the key `pk` can hold the orders
     shop.folder.run_relay(&[]).failed_with(1, &["postbox migrate"]);
     assert!(shop.folder.run(&["check"]).stdout.contains("does not exist"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("created"));
@@ -119,7 +114,7 @@ fn the_example_is_delivered_in_order() {
 #[test]
 fn a_standby_takes_over_and_status_follows() {
     // The standby waits for the killed relay's lease to expire.
-    let shop = Shop::migrated("").with_short_lease();
+    let shop = DynamoSource::migrated("").with_short_lease();
     let first = shop.folder.leading_relay();
     let standby = shop.folder.relay(&[]);
     standby.stderr.wait_for("standing by");
@@ -132,7 +127,7 @@ fn a_standby_takes_over_and_status_follows() {
     standby.stop();
 
     shop.publish("1", "order.shipped");
-    let status = shop.status();
+    let status = shop.folder.status();
     assert_eq!(status["pending"], 1);
     assert_eq!(status["pending_is_estimate"], true);
     assert!(status["owner"].is_null() && status["oldest_pending_s"].is_number(), "{status}");
@@ -140,13 +135,14 @@ fn a_standby_takes_over_and_status_follows() {
     // `retire` refuses a stream that is still configured.
     shop.configure("renamed", "");
     shop.folder.ok(&["retire", "main", "--yes"]);
-    assert!(shop.status().is_null());
+    assert!(shop.folder.status().is_null());
 }
 
 #[test]
 fn dead_events_can_be_inspected_retried_and_discarded() {
     // The running relay notices a discard at its next renewal.
-    let shop = Shop::migrated(&format!("dead = \"block\"\ndead_topic = \"letters\"\n{ONLY_ORDERS}")).with_short_lease();
+    let shop = DynamoSource::migrated(&format!("dead = \"block\"\ndead_topic = \"letters\"\n{ONLY_ORDERS}"))
+        .with_short_lease();
     let folder = &shop.folder;
     let relay = folder.leading_relay();
 
@@ -183,17 +179,17 @@ fn dead_events_can_be_inspected_retried_and_discarded() {
 
 #[test]
 fn an_oversized_event_halts_the_stream_and_keeps_its_payload() {
-    let shop = Shop::migrated("dead = \"halt\"\nevent_bytes_max = \"1KB\"\n");
+    let shop = DynamoSource::migrated("dead = \"halt\"\nevent_bytes_max = \"1KB\"\n");
     let relay = shop.folder.leading_relay();
 
     let event = Event::new("order", "1", "order.placed").json(&"x".repeat(5_000)).unwrap();
     let large = shop.put(&Outbox::item_per_event(&shop.table), &event);
     // Waits until `/readyz` gives this reason, with these words.
     not_ready(&relay, "halted", &["postbox events"]);
-    until("the lease is free", || shop.status()["owner"].is_null());
+    until("the lease is free", || shop.folder.status()["owner"].is_null());
 
     let later = shop.publish("2", "order.placed");
-    assert_eq!(shop.status()["pending"], 1);
+    assert_eq!(shop.folder.status()["pending"], 1);
     shop.folder.ok(&["events", "discard", &large, "--yes"]);
     relay.stdout.wait_for(&later);
     relay.stop();
@@ -213,7 +209,7 @@ fn unsupported_settings_are_refused() {
         ("SOURCE__DYNAMODB__POLL_INTERVAL", "1ms", "poll_interval"),
     ];
     for (key, value, problem) in cases {
-        Shop::new("").folder.env(&format!("POSTBOX__{key}"), value).run_relay(&[]).failed_with(2, &[problem]);
+        DynamoSource::new("").folder.env(&format!("POSTBOX__{key}"), value).run_relay(&[]).failed_with(2, &[problem]);
     }
 }
 
@@ -221,7 +217,7 @@ fn unsupported_settings_are_refused() {
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::commands::on_call::Receiver::start();
     // A pause takes effect at the next renewal.
-    let shop = Shop::migrated(&receiver.stream_keys()).with_short_lease();
+    let shop = DynamoSource::migrated(&receiver.stream_keys()).with_short_lease();
 
     // `play` has the assertions: it finds a dead event, pauses the stream, retries the event and resumes.
     crate::commands::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
@@ -237,7 +233,7 @@ fn an_operator_finds_and_repairs_an_event() {
 fn check_warns_about_a_global_table() {
     use axum::http::HeaderMap;
 
-    let shop = Shop::migrated("");
+    let shop = DynamoSource::migrated("");
     let runtime = tokio::runtime::Runtime::new().unwrap();
     assert!(!shop.folder.ok(&["check"]).stdout.contains("replicas"));
 
@@ -261,7 +257,7 @@ fn check_warns_about_a_global_table() {
 
 #[test]
 fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
-    let shop = Shop::migrated(&format!("{ONLY_ORDERS}dead = 'block'"));
+    let shop = DynamoSource::migrated(&format!("{ONLY_ORDERS}dead = 'block'"));
     for (aggregate, kind) in [("1", "unroutable"), ("1", "order.placed"), ("2", "order.placed")] {
         shop.publish(aggregate, kind);
     }

@@ -10,7 +10,7 @@ use super::client::{Client, Response, amount, post_with};
 use super::service::Service;
 use super::{Api, ORDERS, readme};
 use crate::support::harness::{Folder, Running, until};
-use crate::support::postgres::execute;
+use crate::support::site::Site;
 use std::thread;
 
 const ORDERS_BETWEEN_FAULTS: usize = 18;
@@ -53,7 +53,7 @@ enum Fault {
 struct CrashTest<'a> {
     api: Api<'a>,
     client: Client<'a>,
-    database: &'a str,
+    site: &'a Site,
     service: Service,
     /// Whether the service takes its events from a queue, instead of from Kafka or a webhook.
     has_worker: bool,
@@ -61,12 +61,13 @@ struct CrashTest<'a> {
     responses: Vec<String>,
 }
 
-/// `folder` has the relay's configuration. Returns the last relay, which still runs.
-pub(crate) fn crash_test(api: Api<'_>, folder: Folder, database: &str, service: Service) -> Running {
+/// The site's folder has the relay's configuration. Returns the last relay, which still runs.
+pub(crate) fn crash_test(api: Api<'_>, site: &Site, service: Service) -> Running {
+    let folder = &site.folder;
     let config = std::fs::read_to_string(folder.file("postbox.toml")).unwrap();
     let has_worker = config.contains("[receive.");
     let client = Client { api, port: service.port(), database_url: service.variable("DATABASE_URL").unwrap().into() };
-    let mut test = CrashTest { api, client, database, service, has_worker, responses: Vec::new() };
+    let mut test = CrashTest { api, client, site, service, has_worker, responses: Vec::new() };
     let relay = folder.leading_relay();
 
     test.install_traps();
@@ -82,19 +83,19 @@ pub(crate) fn crash_test(api: Api<'_>, folder: Folder, database: &str, service: 
 
     if config.contains("[stream.main.webhook]") {
         test.ignores_a_forged_event_id();
-        execute(database, &UNKNOWN_EVENT.replace("00ff", "00")); // some signature libraries accept only UTF-8
+        site.sql(&UNKNOWN_EVENT.replace("00ff", "00")); // some signature libraries accept only UTF-8
     } else {
-        execute(database, UNKNOWN_EVENT);
+        site.sql(UNKNOWN_EVENT);
     }
     if api.limits_name_length {
         test.reports_a_poison_event();
     }
-    test.ignores_replayed_events(&folder);
+    test.ignores_replayed_events(folder);
     relay.stop();
 
     let topic = test.service.variable("TOPIC").unwrap_or("{aggregate_type}");
     let routes = format!("[{{ topic = '{topic}', envelope = 'cloudevents-binary' }}]");
-    let folder = folder.env("POSTBOX__STREAM__MAIN__ROUTES", &routes);
+    let folder = folder.clone().env("POSTBOX__STREAM__MAIN__ROUTES", &routes);
     let relay = folder.leading_relay();
     test.applies_or_reports_a_cloudevent();
 
@@ -108,14 +109,14 @@ impl CrashTest<'_> {
     fn install_traps(&self) {
         // A worker's transaction writes its lease. Only the receiver writes to the inbox.
         let on_lease = TRAPS.replace("INSERT ON postbox.inbox", "UPDATE OF ended_at ON postbox.queue_lease");
-        execute(self.database, if self.has_worker { &on_lease } else { TRAPS });
+        self.site.sql(if self.has_worker { &on_lease } else { TRAPS });
     }
 
     /// Blocks a handler and a request at `moment`, which is `write` or `commit`, and then causes the fault.
     fn interrupt_at(&mut self, moment: &str, fault: Fault) {
-        let database = self.database;
-        let set_trap = |table: &str| execute(database, &format!("INSERT INTO trap VALUES ('{table} {moment}')"));
-        let blocked_sessions = || execute(database, BLOCKED_SESSIONS).len();
+        let site = self.site;
+        let set_trap = |table: &str| site.sql(&format!("INSERT INTO trap VALUES ('{table} {moment}')"));
+        let blocked_sessions = || site.sql(BLOCKED_SESSIONS).len();
 
         for _ in 0..ORDERS_BETWEEN_FAULTS {
             self.place_next_concurrently();
@@ -137,12 +138,12 @@ impl CrashTest<'_> {
             match fault {
                 Fault::KillProcess => {
                     service.kill();
-                    execute(database, "DELETE FROM trap");
+                    site.sql("DELETE FROM trap");
                     service.start();
                 }
                 Fault::TerminateSessions => {
                     let terminate = format!("SELECT pg_terminate_backend(pid) FROM ({BLOCKED_SESSIONS}) c");
-                    execute(database, &format!("{terminate}; DELETE FROM trap"));
+                    site.sql(&format!("{terminate}; DELETE FROM trap"));
                 }
             }
             requests.join().unwrap()
@@ -174,8 +175,8 @@ impl CrashTest<'_> {
     fn has_one_effect_per_order(&self) {
         let orders = self.responses.len();
         // The query returns the number of created rows, their total amount, and the number of audit records.
-        let expected = [orders, self.total_amount(), orders].map(|number| Some(number.to_string()));
-        assert_eq!(execute(self.database, self.api.created_query), [expected]);
+        let expected = [orders, self.total_amount(), orders].map(|number| number.to_string());
+        assert_eq!(self.site.sql(self.api.created_query), [expected]);
 
         self.wait_until_applied();
     }
@@ -183,9 +184,8 @@ impl CrashTest<'_> {
     /// Sends the first event again, with another id in the unsigned headers. The service may refuse it, or drop it as a
     /// duplicate.
     fn ignores_a_forged_event_id(&self) {
-        let first =
-            execute(self.database, "SELECT event_id, event_type, payload FROM postbox.outbox ORDER BY id LIMIT 1");
-        let [Some(id), Some(event_type), Some(payload)] = &first[0][..] else { panic!("{first:?}") };
+        let first = self.site.sql("SELECT event_id, event_type, payload FROM postbox.outbox ORDER BY id LIMIT 1");
+        let [id, event_type, payload] = &first[0][..] else { panic!("{first:?}") };
 
         let secret = self.service.variable("WEBHOOK_SECRET").unwrap();
         let now = jiff::Timestamp::now().as_second();
@@ -216,7 +216,7 @@ impl CrashTest<'_> {
             self.api.name_field
         );
         let log_start = self.service.log().len();
-        let id = execute(self.database, &publish).remove(0).remove(0).unwrap();
+        let id = self.site.value(&publish);
 
         // In a queue, the event delays no other aggregate, so it can stay.
         if self.has_worker {
@@ -233,13 +233,13 @@ impl CrashTest<'_> {
         });
 
         // Skip the event, as the runbook describes: with its id in the inbox, the next delivery counts as a duplicate.
-        execute(self.database, &format!("SELECT postbox.accept(min(consumer), '{id}') FROM postbox.inbox"));
+        self.site.sql(&format!("SELECT postbox.accept(min(consumer), '{id}') FROM postbox.inbox"));
     }
 
     fn ignores_replayed_events(&mut self, folder: &Folder) {
         folder.ok(&["events", "replay", "--state", "published", "--yes"]);
         let unsent = "SELECT sum(replay + pending + retry + dead) FROM postbox.lag";
-        until("all events are sent again", || execute(self.database, unsent) == [[Some("0".to_owned())]]);
+        until("all events are sent again", || self.site.sql(unsent) == [["0"]]);
 
         // The new event arrives after the replayed ones, because the topic has one partition.
         self.place_next();
@@ -282,7 +282,7 @@ impl CrashTest<'_> {
 
     /// Whether the consumer's total is that of all orders so far.
     fn is_applied(&self) -> bool {
-        execute(self.database, self.api.applied_query) == [[Some(self.total_amount().to_string())]]
+        self.site.sql(self.api.applied_query) == [[self.total_amount().to_string()]]
     }
 
     fn wait_until_applied(&self) {
@@ -290,6 +290,6 @@ impl CrashTest<'_> {
     }
 
     fn has_rows(&self, query: &str) -> bool {
-        !execute(self.database, query).is_empty()
+        !self.site.sql(query).is_empty()
     }
 }

@@ -9,9 +9,8 @@ use self::crash::crash_test;
 use self::service::Service;
 use crate::kafka::{to_topic, topic_name};
 use crate::manual::guide::listings;
-use crate::support::harness::Folder;
-use crate::support::postgres::{fresh, migrated};
-use postbox_testkit::services::{Kafka, PgVersion, Postgres, free_port};
+use crate::support::site::{Server, Site};
+use postbox_testkit::services::{Kafka, PgVersion, free_port};
 use std::path::{Path, PathBuf};
 
 /// The secret in the README's configuration.
@@ -127,14 +126,14 @@ fn test_example(file: &str, api: Api<'_>, delivery: Delivery) {
 
     let events_port = free_port().unwrap();
     let topic = topic_name();
-    let (folder, database) = match delivery {
+    let site = match delivery {
         Delivery::Webhook => configure_webhook(events_port),
         Delivery::Kafka => configure_kafka(&topic),
         Delivery::Queue(consumer) => configure_queue(&topic, consumer),
     };
-    folder.ok(&["migrate", "inbox", "requests", "audit"]);
+    site.folder.ok(&["migrate", "inbox", "requests", "audit"]);
 
-    let url = Postgres::shared(PgVersion::installed()).url(&database);
+    let url = site.url.clone();
     let jdbc_url = url.replace("postgres://postgres@", "jdbc:postgresql://") + "?user=postgres";
     let mut environment = vec![
         ("PATH", path_with_psql()),
@@ -152,40 +151,40 @@ fn test_example(file: &str, api: Api<'_>, delivery: Delivery) {
     }
 
     let service = Service::new(directory, command, environment);
-    crash_test(api, folder, &database, service);
+    crash_test(api, &site, service);
 }
 
-/// Returns the relay's folder and the name of its migrated database, as do the next two functions.
-fn configure_webhook(port: u16) -> (Folder, String) {
+/// Returns a migrated site with the relay's configuration, as do the next two functions.
+fn configure_webhook(port: u16) -> Site {
     let config = readme_config("[stream.main.webhook]").replace("localhost:8081", &format!("localhost:{port}"));
     assert!(config.contains(WEBHOOK_SECRET));
 
-    let (folder, database) = migrated();
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    (folder, database)
+    let site = Site::migrated(Server::Postgres);
+    site.write_config(&config);
+    site
 }
 
-fn configure_kafka(topic: &str) -> (Folder, String) {
+fn configure_kafka(topic: &str) -> Site {
     Kafka::shared().create_topic(topic, 1, &[]).unwrap();
     // The empty strings add no keys to the stream or to its Kafka options.
     to_topic(&Kafka::shared().bootstrap(), topic, "", "")
 }
 
-fn configure_queue(topic: &str, consumer: &str) -> (Folder, String) {
+fn configure_queue(topic: &str, consumer: &str) -> Site {
     Kafka::shared().create_topic(topic, 1, &[]).unwrap();
 
-    let (folder, database) = fresh();
+    let site = Site::new(Server::Postgres);
     let brokers = Kafka::shared().bootstrap();
     let config = readme_config("[receive.billing]").replace("billing", consumer).replace("localhost:9092", &brokers);
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    site.write_config(&config);
 
     let receiver = format!("POSTBOX__RECEIVE__{}", consumer.to_uppercase());
-    let folder = folder
+    let site = site
         .env("POSTBOX__STREAM__MAIN__ROUTES", &format!("[{{ topic = '{topic}' }}]"))
         .env(&format!("{receiver}__TOPICS"), topic)
         .env(&format!("{receiver}__GROUP"), topic);
-    folder.ok(&["migrate"]);
-    (folder, database)
+    site.folder.ok(&["migrate"]);
+    site
 }
 
 fn readme() -> &'static str {

@@ -13,7 +13,7 @@ use crate::examples::crash::crash_test;
 use crate::examples::service::{Environment, Service};
 use crate::examples::{Api, ORDERS};
 use crate::support::harness::{DEADLINE, Folder, eventually, until};
-use crate::support::postgres::execute;
+use crate::support::site::Site;
 use crate::support::toolchains;
 use async_nats::jetstream::stream::Config as StreamConfig;
 use postbox_testkit::brokers::aws::{self, AwsTarget};
@@ -81,8 +81,8 @@ fn test_language(language: &str, sinks: &[&str]) {
         lint(&project, language, &library);
         run(&project, sink, &name, &table);
 
-        let published = execute(&name, "SELECT event_type FROM postbox.outbox ORDER BY id LIMIT 1");
-        assert_eq!(published, [[Some(event)]]);
+        let published = Site::existing(&name).sql("SELECT event_type FROM postbox.outbox ORDER BY id LIMIT 1");
+        assert_eq!(published, [[event]]);
     }
 
     // Above, only the Redis project gets `PATTERN`, but the code for it must be valid in every language.
@@ -309,10 +309,12 @@ fn run(project: &Project, sink: &str, name: &str, table: &str) {
     let path = format!("/{table}");
     let created_query = format!("SELECT count(*), sum(total), (SELECT count(*) FROM postbox.audit) FROM \"{table}\"");
     let api = Api { path: &path, created_query: &created_query, ..ORDERS };
-    let last_relay = crash_test(api, relay, name, service);
+    let mut site = Site::existing(name);
+    site.folder = relay;
+    let last_relay = crash_test(api, &site, service);
     last_relay.stop(); // so that the next one need not wait for its lease and its consumer group
 
     // A relay that has lost its webhook or its schema would otherwise delay each exit by 10 seconds.
     environment.push(("POSTBOX__RELAY__DRAIN_TIMEOUT", "1s".into()));
-    Deployment { project, environment: &environment, database: name, table, port }.check();
+    Deployment { project, environment: &environment, site: &site, table, port }.check();
 }

@@ -7,7 +7,7 @@
 use super::Project;
 use crate::examples::client::{Response, post_with};
 use crate::support::harness::{POSTBOX, Running, until};
-use crate::support::postgres::execute;
+use crate::support::site::Site;
 use crate::support::toolchains;
 use std::net::{Ipv4Addr, TcpStream};
 use std::os::unix::process::CommandExt;
@@ -31,14 +31,14 @@ const WAITING: &str = "SELECT pid FROM pg_stat_activity WHERE datname = current_
 pub(super) struct Deployment<'a> {
     pub(super) project: &'a Project,
     pub(super) environment: &'a [(&'static str, String)],
-    pub(super) database: &'a str,
+    pub(super) site: &'a Site,
     pub(super) table: &'a str,
     pub(super) port: u16,
 }
 
 impl Deployment<'_> {
     pub(super) fn check(&self) {
-        execute(self.database, &HOLD.replace("{table}", &format!("\"{}\"", self.table)));
+        self.site.sql(&HOLD.replace("{table}", &format!("\"{}\"", self.table)));
 
         let running = self.start();
         self.applies_the_readmes_request();
@@ -88,23 +88,23 @@ impl Deployment<'_> {
         let rows_before = self.rows("slow");
         until("the earlier events are applied", || self.spent("slow") == rows_before);
 
-        execute(self.database, "INSERT INTO held VALUES ('spent')");
+        self.site.sql("INSERT INTO held VALUES ('spent')");
         assert_eq!(self.create("X-User: bob", &format!("event-{signal}"), "slow").status, "201");
-        until("the handler waits", || execute(self.database, WAITING).len() == 1);
+        until("the handler waits", || self.site.sql(WAITING).len() == 1);
 
-        execute(self.database, &format!("INSERT INTO held VALUES ('{}')", self.table));
+        self.site.sql(&format!("INSERT INTO held VALUES ('{}')", self.table));
         let response = thread::scope(|scope| {
             let client = scope.spawn(|| self.create("X-User: bob", &format!("request-{signal}"), "slow"));
-            until("the request waits", || execute(self.database, WAITING).len() == 2);
+            until("the request waits", || self.site.sql(WAITING).len() == 2);
 
             running.signal(signal);
             if self.is_java() && self.has_worker() {
                 // Spring closes the port only after the worker has stopped.
-                execute(self.database, "DELETE FROM held WHERE name = 'spent'");
+                self.site.sql("DELETE FROM held WHERE name = 'spent'");
             }
             until("the service refuses connections", || !self.listens());
 
-            execute(self.database, "DELETE FROM held");
+            self.site.sql("DELETE FROM held");
             client.join().unwrap()
         });
 
@@ -120,11 +120,11 @@ impl Deployment<'_> {
         until("the worker runs", || self.spent("last") == 1);
 
         // The worker cannot continue without postbox's schema, and the service must not keep running without its worker.
-        execute(self.database, "ALTER SCHEMA postbox RENAME TO missing");
+        self.site.sql("ALTER SCHEMA postbox RENAME TO missing");
         assert_eq!(running.wait(), 1);
         assert!(!self.listens());
 
-        execute(self.database, "ALTER SCHEMA missing RENAME TO postbox");
+        self.site.sql("ALTER SCHEMA missing RENAME TO postbox");
     }
 
     fn start(&self) -> Running {
@@ -160,7 +160,7 @@ impl Deployment<'_> {
     }
 
     fn number(&self, query: &str) -> u64 {
-        execute(self.database, query)[0][0].as_ref().unwrap().parse().unwrap()
+        self.site.value(query).parse().unwrap()
     }
 
     fn listens(&self) -> bool {

@@ -1,14 +1,14 @@
 //! A Kafka broker that is unreachable, slow or unresponsive, or that lacks a topic. The relay must lose no event, keep the
 //! order of each key, and use no attempts for failures that an event did not cause.
 //!
-//! `write(database, keys, from, to)` commits the events numbered `from..=to`, spread over `keys` aggregates.
+//! `write(site, keys, from, to)` commits the events numbered `from..=to`, spread over `keys` aggregates.
 //! `until_in_order(n)` waits for `n` distinct events, asserts each key's order, and returns the number of duplicates. An
 //! event is settled once the relay has recorded its outcome. The table `held` tracks the events that cannot be
 //! published yet.
 
-use crate::kafka::{Reader, main_status, to_topic, topic_name, write};
-use crate::support::harness::{Folder, Running, until};
-use crate::support::postgres::execute;
+use crate::kafka::{Reader, to_topic, topic_name, write};
+use crate::support::harness::{Running, until};
+use crate::support::site::Site;
 use postbox_testkit::services::{Api, Kafka, Mode, Side, TcpProxy};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,40 +27,39 @@ impl Drop for RestoreProxy<'_> {
 }
 
 /// A running relay that has delivered and settled its first event.
-struct Fixture<'a> {
+struct ProxiedRelay<'a> {
     _restore_proxy: RestoreProxy<'a>, // dropped before the reader
-    folder: Folder,
-    database: String,
+    site: Site,
     relay: Running,
     reader: Reader,
 }
 
-impl<'a> Fixture<'a> {
-    fn start(broker: &'a Kafka, lease: &str, send_timeout: &str) -> Fixture<'a> {
-        Fixture::with_settings(broker, &[("LEASE", lease), ("SEND_TIMEOUT", send_timeout), ("DRAIN_TIMEOUT", "1s")])
+impl<'a> ProxiedRelay<'a> {
+    fn start(broker: &'a Kafka, lease: &str, send_timeout: &str) -> ProxiedRelay<'a> {
+        let keys = [("LEASE", lease), ("SEND_TIMEOUT", send_timeout), ("DRAIN_TIMEOUT", "1s")];
+        ProxiedRelay::with_settings(broker, &keys)
     }
 
     /// `keys` are settings of `[relay]`, spelled as in environment variables.
-    fn with_settings(broker: &'a Kafka, keys: &[(&str, &str)]) -> Fixture<'a> {
+    fn with_settings(broker: &'a Kafka, keys: &[(&str, &str)]) -> ProxiedRelay<'a> {
         let topic = topic_name();
         broker.create_topic(&topic, 3, &[]).unwrap();
         // The empty strings add no further settings for the stream or for Kafka.
-        let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
-        let folder = folder.env("RUST_LOG", "info,librdkafka=debug");
-        let folder =
-            keys.iter().fold(folder, |folder, (key, value)| folder.env(&format!("POSTBOX__RELAY__{key}"), value));
+        let site = to_topic(&broker.bootstrap(), &topic, "", "");
+        let site = site.env("RUST_LOG", "info,librdkafka=debug");
+        let site = keys.iter().fold(site, |site, (key, value)| site.env(&format!("POSTBOX__RELAY__{key}"), value));
 
-        let relay = folder.leading_relay();
-        write(&database, 10, 1, 1);
+        let relay = site.folder.leading_relay();
+        write(&site, 10, 1, 1);
         let mut reader = Reader::new(&broker.bootstrap(), &topic);
         reader.until_in_order(1);
-        let fixture = Fixture { _restore_proxy: RestoreProxy(broker), folder, database, relay, reader };
+        let fixture = ProxiedRelay { _restore_proxy: RestoreProxy(broker), site, relay, reader };
         fixture.until_settled();
         fixture
     }
 
     fn until_settled(&self) {
-        until("all events are settled", || main_status(&self.folder)["pending"] == 0);
+        until("all events are settled", || self.site.folder.status()["pending"] == 0);
     }
 
     /// Counts the lines of the relay's log that contain `text`.
@@ -77,7 +76,7 @@ impl<'a> Fixture<'a> {
         self.reader.until_in_order(events);
         self.until_settled();
         assert_eq!(self.reader.different_events(), events, "a repeat must keep its event's id");
-        assert_eq!(execute(&self.database, "SELECT count(*) FROM postbox.held")[0][0].as_deref(), Some("0"));
+        assert_eq!(self.site.value("SELECT count(*) FROM postbox.held"), "0");
         assert_eq!(self.times_logged("lease acquired"), 1);
         self.relay.stop();
     }
@@ -90,15 +89,15 @@ fn proxy(broker: &Kafka) -> &TcpProxy {
 #[test]
 fn memory_stays_flat_during_an_outage_full_tier() {
     let broker = proxied();
-    let fixture = Fixture::start(&broker, "10s", "3s");
+    let fixture = ProxiedRelay::start(&broker, "10s", "3s");
 
     proxy(&broker).set(Mode::Refuse);
-    write(&fixture.database, 100, 2, 20_000);
+    write(&fixture.site, 100, 2, 20_000);
     fixture.until_logged("pausing the stream", 1);
     let before = fixture.relay.resident_bytes();
 
     for n in 1..5 {
-        write(&fixture.database, 100, n * 20_000 + 1, (n + 1) * 20_000);
+        write(&fixture.site, 100, n * 20_000 + 1, (n + 1) * 20_000);
     }
     // Two more failed sends give the relay time to read the new events, which it must not load into memory.
     let pauses = fixture.times_logged("pausing the stream");
@@ -106,7 +105,7 @@ fn memory_stays_flat_during_an_outage_full_tier() {
     let grown = fixture.relay.resident_bytes().saturating_sub(before);
     assert!(grown < 8 << 20, "{grown} bytes more in memory for 80,000 events more");
     // Only the fixture's first event has been published.
-    let status = main_status(&fixture.folder);
+    let status = fixture.site.folder.status();
     assert_eq!((&status["pending"], &status["dead"], &status["retry"]), (&99_999.into(), &0.into(), &0.into()));
 
     proxy(&broker).set(Mode::Pass);
@@ -116,11 +115,12 @@ fn memory_stays_flat_during_an_outage_full_tier() {
 #[test]
 fn a_broker_slower_than_the_lease_is_waited_for_full_tier() {
     let broker = proxied();
-    let fixture = Fixture::with_settings(&broker, &[("LEASE", "3s"), ("SEND_TIMEOUT", "60s"), ("EVENTS_MAX", "25")]);
+    let fixture =
+        ProxiedRelay::with_settings(&broker, &[("LEASE", "3s"), ("SEND_TIMEOUT", "60s"), ("EVENTS_MAX", "25")]);
 
     // The delay applies in each direction, so a response takes 4 s, while the lease lasts 3 s.
     proxy(&broker).set(Mode::Delay(Duration::from_secs(2)));
-    write(&fixture.database, 10, 2, 50);
+    write(&fixture.site, 10, 2, 50);
     fixture.until_settled();
 
     proxy(&broker).set(Mode::Pass);
@@ -136,18 +136,18 @@ fn a_broker_slower_than_the_lease_is_waited_for_full_tier() {
 #[test]
 fn a_past_outage_does_not_shorten_timeouts_full_tier() {
     let broker = proxied();
-    let fixture = Fixture::start(&broker, "10s", "60s");
+    let fixture = ProxiedRelay::start(&broker, "10s", "60s");
 
     proxy(&broker).set(Mode::Refuse);
     fixture.until_logged("Connection refused", 4); // from every address that the client knows
     proxy(&broker).set(Mode::Pass);
-    write(&fixture.database, 10, 2, 20);
+    write(&fixture.site, 10, 2, 20);
     fixture.until_settled();
 
     let paused = fixture.times_logged("pausing the stream");
     let messages = fixture.reader.message_count();
     proxy(&broker).set(Mode::Delay(Duration::from_secs(3))); // in each direction
-    write(&fixture.database, 10, 21, 40);
+    write(&fixture.site, 10, 21, 40);
     fixture.until_settled();
 
     proxy(&broker).set(Mode::Pass);
@@ -169,10 +169,10 @@ fn delivers_with_a_round_trip_of_three_seconds_full_tier() {
     let _restore_proxy = RestoreProxy(&broker); // dropped before the reader
 
     proxy(&broker).set(Mode::Delay(Duration::from_millis(1_500))); // in each direction
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
-    write(&database, 10, 1, 20);
-    let relay = folder.leading_relay();
-    until("all events are settled", || main_status(&folder)["pending"] == 0);
+    let site = to_topic(&broker.bootstrap(), &topic, "", "");
+    write(&site, 10, 1, 20);
+    let relay = site.folder.leading_relay();
+    until("all events are settled", || site.folder.status()["pending"] == 0);
 
     proxy(&broker).set(Mode::Pass);
     reader.until_in_order(20);
@@ -181,45 +181,45 @@ fn delivers_with_a_round_trip_of_three_seconds_full_tier() {
 }
 
 /// Starts a relay with a backlog of 300 events. Up to 100 are in flight; some are sent, and none is acknowledged.
-fn with_a_batch_in_flight<'a>(broker: &'a Kafka, drain_timeout: &str) -> Fixture<'a> {
+fn with_a_batch_in_flight<'a>(broker: &'a Kafka, drain_timeout: &str) -> ProxiedRelay<'a> {
     let keys = [("EVENTS_MAX", "100"), ("SEND_TIMEOUT", "10m"), ("DRAIN_TIMEOUT", drain_timeout)];
-    let fixture = Fixture::with_settings(broker, &keys);
+    let fixture = ProxiedRelay::with_settings(broker, &keys);
 
     let sent = proxy(broker).request_count(Api::Produce);
     proxy(broker).set(Mode::Silent); // the proxy accepts requests and does not respond
-    write(&fixture.database, 10, 2, 301);
+    write(&fixture.site, 10, 2, 301);
     until("the relay sends", || proxy(broker).request_count(Api::Produce) > sent);
     fixture
 }
 
 /// Returns the payloads of the events that are recorded as published. Asserts that no held event has used an attempt.
-fn recorded(database: &str) -> BTreeSet<u32> {
+fn recorded(site: &Site) -> BTreeSet<u32> {
     // A held row in the state `done` has been published.
     let tried = "SELECT count(*) FROM postbox.held WHERE state NOT IN ('waiting', 'done') OR attempts > 0";
-    assert_eq!(execute(database, tried)[0][0].as_deref(), Some("0"));
+    assert_eq!(site.value(tried), "0");
 
     let published = "SELECT o.payload::text
                      FROM postbox.outbox o, postbox.trace(o.event_id) t
                      WHERE t.state = 'published'";
-    execute(database, published).iter().map(|row| row[0].as_ref().unwrap().parse().unwrap()).collect()
+    site.sql(published).iter().map(|row| row[0].parse().unwrap()).collect()
 }
 
 #[test]
 fn a_drain_that_times_out_exits_with_0() {
     let broker = proxied();
-    let Fixture { folder, database, relay, mut reader, _restore_proxy } = with_a_batch_in_flight(&broker, "1s");
+    let ProxiedRelay { site, relay, mut reader, _restore_proxy } = with_a_batch_in_flight(&broker, "1s");
 
     // `stop` sends SIGTERM, and asserts the exit code 0.
     let stderr = relay.stderr.clone();
     relay.stop();
     proxy(&broker).set(Mode::Pass); // the broker now gets the requests that the relay has abandoned
     stderr.wait_for("stopped at relay.drain_timeout: ");
-    assert_eq!(recorded(&database), BTreeSet::from([1]), "the others were not acknowledged");
+    assert_eq!(recorded(&site), BTreeSet::from([1]), "the others were not acknowledged");
     until("the abandoned requests arrive", || reader.message_count() > 1);
 
-    let next = folder.leading_relay();
+    let next = site.folder.leading_relay();
     reader.until_in_order(301);
-    until("all events are settled", || recorded(&database).len() == 301);
+    until("all events are settled", || recorded(&site).len() == 301);
     let duplicates = reader.message_count() - 301;
     assert!((1..=100).contains(&duplicates), "{duplicates} duplicates of 100 events in flight");
     next.stop();
@@ -228,7 +228,7 @@ fn a_drain_that_times_out_exits_with_0() {
 #[test]
 fn a_drain_settles_exactly_the_acknowledged_events() {
     let broker = proxied();
-    let Fixture { folder, database, mut relay, mut reader, _restore_proxy } = with_a_batch_in_flight(&broker, "1h");
+    let ProxiedRelay { site, mut relay, mut reader, _restore_proxy } = with_a_batch_in_flight(&broker, "1h");
 
     let stderr = relay.stderr.clone();
     relay.signal("TERM");
@@ -242,11 +242,11 @@ fn a_drain_settles_exactly_the_acknowledged_events() {
     assert!((2..=101).contains(&messages), "{messages} messages arrived, with 100 events in flight");
     assert_eq!(reader.until_in_order(messages), 0, "no event is duplicated");
     let arrived = reader.until(|_| true).iter().map(|arrived| arrived.payload.parse().unwrap());
-    assert_eq!(arrived.collect::<BTreeSet<_>>(), recorded(&database));
+    assert_eq!(arrived.collect::<BTreeSet<_>>(), recorded(&site));
 
-    let next = folder.leading_relay();
+    let next = site.folder.leading_relay();
     reader.until_in_order(301);
-    until("all events are settled", || recorded(&database).len() == 301);
+    until("all events are settled", || recorded(&site).len() == 301);
     assert_eq!(reader.message_count(), 301, "no event is duplicated");
     next.stop();
 }
@@ -255,9 +255,9 @@ fn a_drain_settles_exactly_the_acknowledged_events() {
 #[test]
 fn a_standby_is_ready_to_send() {
     let broker = proxied();
-    let mut fixture = Fixture::start(&broker, "3s", "30s");
+    let mut fixture = ProxiedRelay::start(&broker, "3s", "30s");
     let id_requests = proxy(&broker).request_count(Api::InitProducerId);
-    let standby = fixture.folder.relay(&[]);
+    let standby = fixture.site.folder.relay(&[]);
     until("it has a producer id", || proxy(&broker).request_count(Api::InitProducerId) > id_requests);
 
     let connections = proxy(&broker).accepted();
@@ -268,7 +268,7 @@ fn a_standby_is_ready_to_send() {
     fixture.relay.kill();
     standby.stderr.wait_for("lease acquired");
     let id_requests = proxy(&broker).request_count(Api::InitProducerId);
-    write(&fixture.database, 10, 2, 50);
+    write(&fixture.site, 10, 2, 50);
     fixture.reader.until_in_order(50);
     assert_eq!(proxy(&broker).request_count(Api::InitProducerId), id_requests, "the standby reuses its producer id");
     standby.stop();
@@ -277,12 +277,12 @@ fn a_standby_is_ready_to_send() {
 #[test]
 fn a_frozen_broker_causes_no_reordering_full_tier() {
     let broker = proxied();
-    let fixture = Fixture::start(&broker, "10s", "3s");
+    let fixture = ProxiedRelay::start(&broker, "10s", "3s");
 
     proxy(&broker).set(Mode::Silent);
-    write(&fixture.database, 10, 2, 2_000);
+    write(&fixture.site, 10, 2, 2_000);
     fixture.until_logged("pausing the stream", 1);
-    write(&fixture.database, 10, 2_001, 4_000);
+    write(&fixture.site, 10, 2_001, 4_000);
     fixture.until_logged("pausing the stream", 2);
 
     proxy(&broker).set(Mode::Pass);
@@ -292,12 +292,12 @@ fn a_frozen_broker_causes_no_reordering_full_tier() {
 #[test]
 fn connections_that_end_before_the_acknowledgement() {
     let broker = proxied();
-    let fixture = Fixture::start(&broker, "10s", "30s");
+    let fixture = ProxiedRelay::start(&broker, "10s", "30s");
 
     // Each round writes the next 100 events. The proxy forwards a request, drops the response, and then returns to `Pass`.
     for n in 1..=10 {
         proxy(&broker).set(Mode::CutAfter { bytes: 0, of: Side::Server });
-        write(&fixture.database, 10, n * 100 - 98, n * 100 + 1);
+        write(&fixture.site, 10, n * 100 - 98, n * 100 + 1);
         until("a connection was cut", || proxy(&broker).mode() == Mode::Pass);
     }
 
@@ -308,11 +308,11 @@ fn connections_that_end_before_the_acknowledgement() {
 #[test]
 fn a_timed_out_send_is_repeated_with_the_same_id_full_tier() {
     let broker = proxied();
-    let fixture = Fixture::start(&broker, "10s", "1s");
+    let fixture = ProxiedRelay::start(&broker, "10s", "1s");
 
     proxy(&broker).set(Mode::Delay(Duration::from_millis(1_500)));
     let paused = fixture.times_logged("pausing the stream"); // 1 s may be too little for a busy machine
-    write(&fixture.database, 10, 2, 20);
+    write(&fixture.site, 10, 2, 20);
     fixture.until_logged("pausing the stream", paused + 1);
     until("the late request is accepted", || fixture.reader.message_count() >= 20);
 
@@ -323,13 +323,13 @@ fn a_timed_out_send_is_repeated_with_the_same_id_full_tier() {
 }
 
 /// Writes an event with the payload 0 and its own destination, and returns its id.
-fn write_to(database: &str, key: &str, topic: &str) -> String {
+fn write_to(site: &Site, key: &str, topic: &str) -> String {
     let sql = format!(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload, destination)
          VALUES ('order', '{key}', 'order.moved', '0', '{topic}')
          RETURNING event_id"
     );
-    execute(database, &sql)[0][0].clone().unwrap()
+    site.value(&sql)
 }
 
 #[test]
@@ -338,24 +338,24 @@ fn events_flow_while_four_hundred_topics_are_missing() {
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
     let quick_retries = "retry = { base = \"50ms\", pause_max = \"500ms\" }";
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, quick_retries, "");
+    let site = to_topic(&broker.bootstrap(), &topic, quick_retries, "");
     let missing = format!(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload, destination)
          SELECT 'order', 'm' || n, 'order.moved', '0', '{topic}-missing-' || n
          FROM generate_series(1, 400) n"
     );
-    execute(&database, &missing);
-    write(&database, 100, 1, 10_000);
+    site.sql(&missing);
+    write(&site, 100, 1, 10_000);
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
     reader.until_in_order(10_000);
 
-    execute(&database, &missing); // these events wait behind the failed ones
-    write(&database, 100, 10_001, 20_000);
+    site.sql(&missing); // these events wait behind the failed ones
+    write(&site, 100, 10_001, 20_000);
     reader.until_in_order(20_000);
     until("the events of the missing topics are held", || {
-        let status = main_status(&folder);
+        let status = site.folder.status();
         status["pending"] == 0 && status["retry"] == 400 && status["waiting"] == 400
     });
 
@@ -364,7 +364,7 @@ fn events_flow_while_four_hundred_topics_are_missing() {
                  FROM postbox.held h
                  JOIN postbox.outbox o ON o.id = h.id
                  WHERE h.state = 'retry' AND h.attempts = 0 AND h.error LIKE '%--topic ' || o.destination || ' %'";
-    assert_eq!(execute(&database, named)[0][0].as_deref(), Some("400"), "each error names its topic");
+    assert_eq!(site.value(named), "400", "each error names its topic");
     assert_eq!(reader.different_events(), 20_000);
     relay.stop();
 }
@@ -376,26 +376,26 @@ fn a_failing_key_blocks_no_other() {
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
     let quick_retries = "retry = { base = \"50ms\", pause_max = \"500ms\" }";
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, quick_retries, "");
+    let site = to_topic(&broker.bootstrap(), &topic, quick_retries, "");
     // `write` gives 20 events to each of the keys `a0` to `a999`. Those of `a0` wait behind this one, whose topic is
     // missing.
-    let id = write_to(&database, "a0", &missing);
-    write(&database, 1_000, 1, 20_000);
+    let id = write_to(&site, "a0", &missing);
+    write(&site, 1_000, 1, 20_000);
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     let mut reader = Reader::new(&broker.bootstrap(), &topic);
     reader.until_in_order(999 * 20);
 
-    write(&database, 1_000, 20_001, 22_000); // the relay already knows that a0 is failing
+    write(&site, 1_000, 20_001, 22_000); // the relay already knows that a0 is failing
     reader.until_in_order(999 * 22);
-    until("the key's events wait", || main_status(&folder)["waiting"] == 22);
-    assert_eq!(main_status(&folder)["retry"], 1);
+    until("the key's events wait", || site.folder.status()["waiting"] == 22);
+    assert_eq!(site.folder.status()["retry"], 1);
     assert_eq!(reader.different_events(), 999 * 22, "no event of the failing key was sent");
 
     broker.create_topic(&missing, 3, &[]).unwrap();
     reader.until_in_order(22_000);
     Reader::new(&broker.bootstrap(), &missing).until_in_order(1);
-    until("all events are settled", || main_status(&folder)["pending"] == 0);
-    assert_eq!(folder.json(&["trace", &id, "--json"])[0]["state"], "published");
+    until("all events are settled", || site.folder.status()["pending"] == 0);
+    assert_eq!(site.folder.json(&["trace", &id, "--json"])[0]["state"], "published");
     relay.stop();
 }

@@ -4,14 +4,14 @@
 //! The relay acquires and renews a lease, claims (reads) events, and settles them (records their outcome). A script has one
 //! fault for each successive call, and the two kinds of hold block a call until `unblock`.
 
-use crate::kafka::{Reader, main_status, topic_name, write};
+use crate::kafka::{Reader, topic_name, write};
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::migrated;
+use crate::support::site::{Server, Site};
 use postbox_engine::{DeadPolicy, Group, Relay, RelayOptions, Retry, Route, Rule, Stopped, repeated_max};
 use postbox_sinks::SinkConfig;
 use postbox_sources::{Databases, Location, SourceConfig};
 use postbox_testkit::faulty::{Call, Fault, FaultySink, FaultySource};
-use postbox_testkit::services::{Kafka, PgVersion, Postgres};
+use postbox_testkit::services::Kafka;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::runtime::Runtime;
@@ -96,7 +96,7 @@ fn assert_delivers_despite_faults(folder: &Folder, url: &str, write: impl Fn(u32
     );
     assert!(bound < EVENTS as usize, "the bound {bound} is too high to prove anything");
 
-    until("all events are settled", || main_status(folder)["oldest_unpublished_s"].is_null());
+    until("all events are settled", || folder.status()["oldest_unpublished_s"].is_null());
     drop(stop);
     assert_eq!(runtime.block_on(running).unwrap().unwrap(), Stopped::Clean);
 }
@@ -108,10 +108,9 @@ fn wait_for_blocked_call(runtime: &Runtime, until_held: impl Future<Output = ()>
 
 #[test]
 fn faults_of_single_calls_between_postgresql_and_kafka() {
-    let (folder, database) = migrated();
-    let url = Postgres::shared(PgVersion::installed()).url(&database);
+    let site = Site::migrated(Server::Postgres);
     // The events are spread over 20 aggregates, as on SQLite below.
-    assert_delivers_despite_faults(&folder, &url, |from, to| write(&database, 20, from, to));
+    assert_delivers_despite_faults(&site.folder, &site.url, |from, to| write(&site, 20, from, to));
 }
 
 #[test]

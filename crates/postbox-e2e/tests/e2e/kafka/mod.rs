@@ -8,10 +8,9 @@ mod failures;
 mod injected_faults;
 mod oauth;
 
-use crate::support::harness::{DEADLINE, Folder, until};
+use crate::support::harness::{DEADLINE, until};
 use crate::support::lease;
-use crate::support::outbox::{Outbox, on_both_databases};
-use crate::support::postgres::{execute, migrated};
+use crate::support::site::{Server, Site, on_both_databases};
 use postbox_testkit::services::{Kafka, free_port};
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
@@ -25,25 +24,24 @@ pub(crate) fn topic_name() -> String {
     postbox_testkit::unique_name("e2e")
 }
 
-/// Creates a migrated database with a stream to `topic`, and returns the folder and the database's name. `stream` and
-/// `kafka` have further keys for `[stream.main]` and `[stream.main.kafka]`.
-pub(crate) fn to_topic(bootstrap: &str, topic: &str, stream: &str, kafka: &str) -> (Folder, String) {
-    let (folder, database) = migrated();
+/// Creates a migrated site with a stream to `topic`. `stream` and `kafka` have further keys for `[stream.main]` and
+/// `[stream.main.kafka]`.
+pub(crate) fn to_topic(bootstrap: &str, topic: &str, stream: &str, kafka: &str) -> Site {
+    let site = Site::migrated(Server::Postgres);
     let config = format!(
         "[stream.main]\nsink = \"kafka\"\nroutes = [{{ topic = \"{topic}\" }}]\n{stream}\n\
          [stream.main.kafka]\nbrokers = \"{bootstrap}\"\n{kafka}\n"
     );
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    (folder, database)
+    site.write_config(&config);
+    site
 }
 
-/// Like `to_topic`, with a new topic on the shared broker. The third value is the topic's name.
-fn to_new_topic(stream: &str, kafka: &str) -> (Folder, String, String) {
+/// Like `to_topic`, with a new topic on the shared broker. The second value is the topic's name.
+fn to_new_topic(stream: &str, kafka: &str) -> (Site, String) {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[]).unwrap();
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, stream, kafka);
-    (folder, database, topic)
+    (to_topic(&broker.bootstrap(), &topic, stream, kafka), topic)
 }
 
 /// One message as it arrived.
@@ -132,22 +130,18 @@ impl Reader {
 }
 
 /// Writes events with the payloads `from..=to` in one transaction, spread over `keys` aggregates.
-pub(crate) fn write(database: &str, keys: u32, from: u32, to: u32) {
+pub(crate) fn write(site: &Site, keys: u32, from: u32, to: u32) {
     let sql = format!(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
          SELECT 'order', 'a' || (n % {keys}), 'order.moved', n::text::json
          FROM generate_series({from}, {to}) n"
     );
-    execute(database, &sql);
-}
-
-pub(crate) fn main_status(folder: &Folder) -> serde_json::Value {
-    folder.json(&["status", "--json"])[0].clone()
+    site.sql(&sql);
 }
 
 #[test]
 fn a_committed_event_arrives_with_key_and_id() {
-    let (folder, _, topic) = to_new_topic("", "");
+    let (Site { folder, .. }, topic) = to_new_topic("", "");
     folder.ok(&["check"]);
     let relay = folder.leading_relay();
 
@@ -164,12 +158,8 @@ fn a_committed_event_arrives_with_key_and_id() {
 fn events_wait_for_a_missing_topic() {
     let topic = topic_name();
     let broker = Kafka::shared();
-    let (folder, _) = to_topic(
-        &broker.bootstrap(),
-        &topic,
-        "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }",
-        "",
-    );
+    let retry = "retry = { base = \"50ms\", pause_max = \"500ms\", attempts_max = 1000 }";
+    let folder = to_topic(&broker.bootstrap(), &topic, retry, "").folder;
 
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains(&topic), "{check:?}");
@@ -188,14 +178,14 @@ fn events_wait_for_a_missing_topic() {
 
 #[test]
 fn an_oversized_event_is_dead_and_blocks_only_its_key() {
-    let (folder, database, topic) = to_new_topic("dead = \"block\"", "message_bytes_max = 3000");
-    write(&database, 2, 1, 2);
+    let (site, topic) = to_new_topic("dead = \"block\"", "message_bytes_max = 3000");
+    write(&site, 2, 1, 2);
     let big = format!("\"{}\"", "x".repeat(5_000));
-    let id = folder.ok(&["publish", "order", "a1", "order.moved", &big]).stdout;
-    write(&database, 2, 3, 40); // in one batch with the event that is too large
+    let id = site.folder.ok(&["publish", "order", "a1", "order.moved", &big]).stdout;
+    write(&site, 2, 3, 40); // in one batch with the event that is too large
 
-    let relay = folder.leading_relay();
-    let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
+    let relay = site.folder.leading_relay();
+    let trace = || site.folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
     let error = trace()["error"].as_str().unwrap().to_owned();
     let sizes = error.split(' ').filter_map(|word| word.parse::<usize>().ok());
@@ -206,8 +196,8 @@ fn an_oversized_event_is_dead_and_blocks_only_its_key() {
     reader.until_in_order(21);
     let of_a1 = reader.seen.iter().filter(|arrived| arrived.key == "a1").count();
     assert_eq!(of_a1, 1);
-    until("the rest of the key waits", || main_status(&folder)["waiting"] == 19);
-    assert_eq!(main_status(&folder)["dead"], 1);
+    until("the rest of the key waits", || site.folder.status()["waiting"] == 19);
+    assert_eq!(site.folder.status()["dead"], 1);
     relay.stop();
 }
 
@@ -215,7 +205,7 @@ fn an_oversized_event_is_dead_and_blocks_only_its_key() {
 fn an_oversized_dead_letter_omits_the_payload() {
     let letters = topic_name();
     Kafka::shared().create_topic(&letters, 3, &[]).unwrap();
-    let (folder, _, _) = to_new_topic(&format!("dead_topic = \"{letters}\""), "message_bytes_max = 3000");
+    let (Site { folder, .. }, _) = to_new_topic(&format!("dead_topic = \"{letters}\""), "message_bytes_max = 3000");
     let id = folder.ok(&["publish", "order", "a1", "order.moved", &format!("\"{}\"", "x".repeat(5_000))]).stdout;
 
     let relay = folder.leading_relay();
@@ -223,7 +213,7 @@ fn an_oversized_dead_letter_omits_the_payload() {
     let letter = &reader.until(|reader| !reader.seen.is_empty())[0];
     assert_eq!((&*letter.event_id, &*letter.payload), (id.trim(), ""));
     until("only the event itself is dead", || {
-        let status = main_status(&folder);
+        let status = folder.status();
         status["dead"] == 1 && status["retry"] == 0 && status["replay"] == 0
     });
     relay.stop();
@@ -234,15 +224,15 @@ fn an_event_above_the_topic_limit_is_dead() {
     let topic = topic_name();
     let broker = Kafka::shared();
     broker.create_topic(&topic, 3, &[("max.message.bytes", "2000")]).unwrap();
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
-    write(&database, 4, 1, 20);
+    let site = to_topic(&broker.bootstrap(), &topic, "", "");
+    write(&site, 4, 1, 20);
     // The multiplicative hash keeps compression from shrinking the payload below the limit.
     let big: String = (0..2_000).map(|n: u32| format!("{:x}", n.wrapping_mul(2_654_435_761))).collect();
-    let id = folder.ok(&["publish", "order", "a1", "order.moved", &format!("\"{big}\"")]).stdout;
-    write(&database, 4, 21, 40);
+    let id = site.folder.ok(&["publish", "order", "a1", "order.moved", &format!("\"{big}\"")]).stdout;
+    write(&site, 4, 21, 40);
 
-    let relay = folder.leading_relay();
-    let trace = || folder.json(&["trace", id.trim(), "--json"])[0].clone();
+    let relay = site.folder.leading_relay();
+    let trace = || site.folder.json(&["trace", id.trim(), "--json"])[0].clone();
     until("the event is dead", || trace()["state"] == "dead");
     let error = trace()["error"].as_str().unwrap().to_owned();
     // The body includes the two quotes of the JSON string.
@@ -258,30 +248,30 @@ fn a_broker_outage_uses_no_attempts_full_tier() {
     let mut broker = Kafka::start().unwrap();
     let topic = topic_name();
     broker.create_topic(&topic, 3, &[]).unwrap();
-    let (folder, database) = to_topic(&broker.bootstrap(), &topic, "", "");
-    let folder = folder.env("POSTBOX__RELAY__SEND_TIMEOUT", "3s");
+    let site = to_topic(&broker.bootstrap(), &topic, "", "");
+    let site = site.env("POSTBOX__RELAY__SEND_TIMEOUT", "3s");
 
     broker.crash().unwrap();
-    write(&database, 10, 1, 5_000);
-    let relay = folder.leading_relay();
+    write(&site, 10, 1, 5_000);
+    let relay = site.folder.leading_relay();
     // The relay logs that it pauses its sends.
     relay.stderr.wait_for("paus");
-    let check = folder.run(&["check"]);
+    let check = site.folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains(&broker.bootstrap()), "{check:?}");
-    let status = main_status(&folder);
+    let status = site.folder.status();
     assert_eq!((&status["pending"], &status["dead"], &status["retry"]), (&5_000.into(), &0.into(), &0.into()));
 
     broker.restart().unwrap();
     Reader::new(&broker.bootstrap(), &topic).until_in_order(5_000);
-    until("all events are settled", || main_status(&folder)["pending"] == 0);
-    assert_eq!(execute(&database, "SELECT count(*) FROM postbox.held WHERE attempts > 0")[0][0].as_deref(), Some("0"));
+    until("all events are settled", || site.folder.status()["pending"] == 0);
+    assert_eq!(site.value("SELECT count(*) FROM postbox.held WHERE attempts > 0"), "0");
     relay.stop();
 }
 
 #[test]
 fn an_unreachable_broker_is_reported() {
     let address = format!("127.0.0.1:{}", free_port().unwrap());
-    let (folder, _) = to_topic(&address, "orders", "", "");
+    let folder = to_topic(&address, "orders", "", "").folder;
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains(&address), "{check:?}");
     assert!(check.stdout.contains("address and credentials are correct"), "{check:?}");
@@ -291,75 +281,75 @@ fn an_unreachable_broker_is_reported() {
     let line = relay.stderr.wait_for("sink unavailable");
     assert!(line.contains(&address) && line.contains("address and credentials are correct"), "{line}");
     until("status names the broker", || {
-        main_status(&folder)["last_error"].as_str().is_some_and(|error| error.contains(&address))
+        folder.status()["last_error"].as_str().is_some_and(|error| error.contains(&address))
     });
     relay.stop();
 }
 
 #[test]
 fn a_relay_killed_in_mid_batch_loses_nothing_full_tier() {
-    let (folder, database, topic) = to_new_topic("", "");
+    let (site, topic) = to_new_topic("", "");
     // After repeated crashes, the next relay waits for the lease to expire.
     // Few events are in flight at a time, so a backlog remains even if the test thread is slow.
-    let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
-    write(&database, 50, 1, 60_000);
+    let site = site.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
+    write(&site, 50, 1, 60_000);
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
 
     for round in 1..=3 {
-        let relay = folder.leading_relay();
+        let relay = site.folder.leading_relay();
         let seen_before = reader.seen.len();
         reader.until(|reader| reader.seen.len() > seen_before);
         relay.kill();
-        assert!(round > 1 || main_status(&folder)["pending"] != 0, "the relay finished before it was killed");
+        assert!(round > 1 || site.folder.status()["pending"] != 0, "the relay finished before it was killed");
         // Each round adds the next 100 numbers.
-        write(&database, 50, 60_000 + round * 100 - 99, 60_000 + round * 100);
+        write(&site, 50, 60_000 + round * 100 - 99, 60_000 + round * 100);
     }
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     reader.until_in_order(60_300);
-    until("all events are settled", || main_status(&folder)["pending"] == 0);
+    until("all events are settled", || site.folder.status()["pending"] == 0);
     relay.stop();
 }
 
 #[test]
 fn a_relay_suspended_beyond_its_lease_is_fenced_full_tier() {
-    let (folder, database, topic) = to_new_topic("", "");
+    let (site, topic) = to_new_topic("", "");
     // Few events are in flight at a time, so the relay is suspended mid-backlog even if the test thread is slow.
-    let folder = folder.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
-    let first = folder.leading_relay();
-    let second = folder.relay(&[]);
-    write(&database, 20, 1, 40_000);
+    let site = site.env(lease::VARIABLE, "2s").env("POSTBOX__RELAY__EVENTS_MAX", "100");
+    let first = site.folder.leading_relay();
+    let second = site.folder.relay(&[]);
+    write(&site, 20, 1, 40_000);
     let mut reader = Reader::new(&Kafka::shared().bootstrap(), &topic);
     reader.until_in_order(1_000);
 
     first.signal("STOP");
-    assert!(main_status(&folder)["pending"] != 0, "the relay finished before it was suspended");
+    assert!(site.folder.status()["pending"] != 0, "the relay finished before it was suspended");
     second.stderr.wait_for("lease acquired");
-    write(&database, 20, 40_001, 45_000);
+    write(&site, 20, 40_001, 45_000);
     reader.until_in_order(45_000);
 
     first.signal("CONT");
     first.stderr.wait_for("could not be renewed in time");
-    write(&database, 20, 45_001, 46_000);
+    write(&site, 20, 45_001, 46_000);
     reader.until_in_order(46_000);
-    until("all events are settled", || main_status(&folder)["pending"] == 0);
+    until("all events are settled", || site.folder.status()["pending"] == 0);
 
     // A cursor row is a saved position in the outbox. Epoch 1 is the first relay's lease, and epoch 2 the second's.
     let late = "SELECT count(*)
                 FROM postbox.cursor
                 WHERE epoch = 1 AND seq > (SELECT min(seq) FROM postbox.cursor WHERE epoch = 2)";
-    assert_eq!(execute(&database, late)[0][0].as_deref(), Some("0"), "the fenced relay wrote no cursor");
+    assert_eq!(site.value(late), "0", "the fenced relay wrote no cursor");
     second.stop();
     first.stop();
 }
 
 /// Without routes, an event's topic follows from its aggregate type, so only the stored events tell `check` which topics
 /// must exist. This one is never created. `check_reports` asserts that the check fails and names it.
-fn check_covers_the_topics_of_events(outbox: &Outbox) {
+fn check_covers_the_topics_of_events(outbox: &Site) {
     let topic = topic_name();
     let brokers = Kafka::shared().bootstrap();
-    outbox
-        .configure(&format!("[stream.main]\nsink = \"kafka\"\nretry.attempts_max = 1\nkafka.brokers = {brokers:?}\n"));
+    let config = format!("[stream.main]\nsink = \"kafka\"\nretry.attempts_max = 1\nkafka.brokers = {brokers:?}\n");
+    outbox.write_config(&config);
     outbox.folder.ok(&["check"]);
 
     outbox.folder.ok(&["publish", &topic, "1", "placed", "{}"]);
@@ -367,7 +357,7 @@ fn check_covers_the_topics_of_events(outbox: &Outbox) {
 
     let relay = outbox.folder.leading_relay();
     // A missing topic uses no attempt, so the event is not dead despite `attempts_max = 1`.
-    outbox.wait_for("retry", 1);
+    outbox.wait_for_status("retry", 1);
     relay.stop();
     outbox.check_reports(&[&topic]);
 

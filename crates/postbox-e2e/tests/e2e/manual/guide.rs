@@ -2,8 +2,8 @@
 //! The runbook has its own tests, which first reproduce each failure.
 
 use crate::support::harness::{Folder, POSTBOX, Running, until};
-use crate::support::postgres::{execute, fresh};
-use postbox_testkit::services::{Kafka, MariaDb, PgVersion, Postgres};
+use crate::support::site::{Server, Site};
+use postbox_testkit::services::{Kafka, MariaDb};
 use std::process::{Command, Stdio};
 
 /// Returns the page's code blocks in `language`. Panics if there are none.
@@ -42,18 +42,18 @@ fn run_until_interrupted(folder: &Folder, script: &str) {
 fn the_guides_sql_runs() {
     for path in ["docs/libraries/postgresql.md", "docs/concepts/ordering.md"] {
         let page = postbox_testkit::page(path);
-        let (folder, database) = fresh();
-        let url = Postgres::shared(PgVersion::installed()).url(&database);
-        folder.ok(&["migrate", "outbox", "inbox"]);
+        let site = Site::new(Server::Postgres);
+        let url = site.url.clone();
+        site.folder.ok(&["migrate", "outbox", "inbox"]);
         // The listings assume these tables of the application.
         psql(
-            &folder,
+            &site.folder,
             &url,
             "CREATE TABLE orders (id int, state text, total int); CREATE TABLE spent (customer text PRIMARY KEY, total int)",
         );
 
         for sql in listings(page, "sql") {
-            psql(&folder, &url, sql);
+            psql(&site.folder, &url, sql);
         }
     }
 }
@@ -118,8 +118,7 @@ fn the_inbox_commands_create_the_tables() {
     let page = postbox_testkit::page("docs/consume/inbox.md");
     let [postgres, mysql] = &listings(page, "sh")[..] else { panic!("unexpected number of shell blocks") };
 
-    // `fresh` returns a folder that is configured for a new PostgreSQL database, and that database's name.
-    let ended = fresh().0.shell(postgres);
+    let ended = Site::new(Server::Postgres).folder.shell(postgres);
     assert_eq!(ended.code, Some(0), "{}", ended.stderr);
 
     // The listing creates the database `postbox`, so it needs a server of its own. A shell function points `mysql` there.
@@ -151,28 +150,27 @@ fn the_relay_and_prometheus_listings_work() {
 #[test]
 fn the_examples_setup_creates_tables_and_runs_a_relay() {
     let page = postbox_testkit::page("examples/README.md");
-    let (folder, database) = fresh();
+    let site = Site::new(Server::Postgres);
     let topic = crate::kafka::topic_name();
     Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
 
     let config = listings(page, "toml")[0].replace("localhost:9092", &Kafka::shared().bootstrap());
-    std::fs::write(folder.file("postbox.toml"), config.replace("\"order\"", &format!("{topic:?}"))).unwrap();
+    site.write_config(&config.replace("\"order\"", &format!("{topic:?}")));
     // Other tests share the broker, so the consumer group needs a unique name too.
-    let folder = folder.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
+    let site = site.env("POSTBOX__RECEIVE__BILLING__GROUP", &topic);
 
-    let commands = listings(page, "sh")[0]
-        .replace("postgres://localhost/shop", &Postgres::shared(PgVersion::installed()).url(&database));
-    run_until_interrupted(&folder, &commands);
+    let commands = listings(page, "sh")[0].replace("postgres://localhost/shop", &site.url);
+    run_until_interrupted(&site.folder, &commands);
 }
 
 #[test]
 fn the_orm_examples_publish_full_tier() {
     let page = postbox_testkit::page("examples/README.md");
     let [drizzle, prisma] = &listings(page, "ts")[..] else { panic!("unexpected number of code blocks") };
-    let (folder, database) = fresh();
-    folder.ok(&["migrate"]);
+    let site = Site::new(Server::Postgres);
+    site.folder.ok(&["migrate"]);
 
-    let write = |name: &str, text: &str| std::fs::write(folder.file(name), text).unwrap();
+    let write = |name: &str, text: &str| std::fs::write(site.folder.file(name), text).unwrap();
     write("package.json", r#"{"type": "module"}"#);
     write(
         "schema.prisma",
@@ -203,12 +201,12 @@ fn the_orm_examples_publish_full_tier() {
         "npm install --no-audit --no-fund --loglevel=error {packages} && npx prisma generate --schema schema.prisma \
          && npx tsx drizzle.ts && npx tsx prisma.ts"
     );
-    let url = Postgres::shared(PgVersion::installed()).url(&database);
-    let ended = Command::new("sh").args(["-c", &run]).current_dir(folder.path()).env("DATABASE_URL", url).output();
+    let url = &site.url;
+    let ended = Command::new("sh").args(["-c", &run]).current_dir(site.folder.path()).env("DATABASE_URL", url).output();
     let ended = ended.unwrap();
 
     let stdout = String::from_utf8_lossy(&ended.stdout);
     let stderr = String::from_utf8_lossy(&ended.stderr);
     assert!(ended.status.success(), "{stdout}{stderr}");
-    assert_eq!(execute(&database, "SELECT count(*) FROM postbox.outbox"), [[Some("2".into())]]);
+    assert_eq!(site.sql("SELECT count(*) FROM postbox.outbox"), [["2"]]);
 }

@@ -5,8 +5,8 @@
 //! that a relay exits with 1 and prints the given words.
 
 use crate::manual::guide::listings;
-use crate::support::harness::{Exited, Folder, until};
-use crate::support::postgres::{execute, migrated, refused};
+use crate::support::harness::{Exited, Folder, refused, until};
+use crate::support::site::{Server, Site};
 use postbox_testkit::services::{PgVersion, Postgres};
 
 /// Configures a stream to stdout with a route for orders, followed by the routes in `more`.
@@ -65,7 +65,7 @@ fn retry_dead_event(folder: &Folder, policy: &str) {
 #[test]
 fn a_dead_event_is_sent_again_on_postgresql() {
     for policy in ["skip", "block"] {
-        retry_dead_event(&migrated().0, policy);
+        retry_dead_event(&Site::migrated(Server::Postgres).folder, policy);
     }
 }
 
@@ -77,15 +77,16 @@ fn a_dead_event_is_sent_again_on_sqlite() {
 }
 
 /// An oversized event becomes dead, and is delivered with the payload that the runbook's `UPDATE` sets.
-fn correct_payload(folder: &Folder, run_sql: impl Fn(&str)) {
-    std::fs::write(folder.file("postbox.toml"), "[stream.main]\nevent_bytes_max = \"10KB\"\n").unwrap();
+fn correct_payload(site: &Site) {
+    let folder = &site.folder;
+    site.write_config("[stream.main]\nevent_bytes_max = \"10KB\"\n");
     let relay = folder.leading_relay();
     let published = folder.ok(&["publish", "order", "1", "order.placed", &format!("\"{}\"", "x".repeat(20_000))]);
     let id = published.stdout.trim();
     let is_in = |state: &str| folder.json(&["trace", id, "--json"])[0]["state"] == state;
     until("the event is dead", || is_in("dead"));
 
-    run_sql(&runbook_line("sql", "UPDATE postbox.outbox", id));
+    site.sql(&runbook_line("sql", "UPDATE postbox.outbox", id));
     follow_runbook(folder, "postbox events retry EVENT_ID", id);
     // The runbook's statement sets the payload to `{"total": 10}`.
     relay.stdout.wait_for("\"total\"");
@@ -95,17 +96,12 @@ fn correct_payload(folder: &Folder, run_sql: impl Fn(&str)) {
 
 #[test]
 fn a_corrected_payload_is_delivered_on_postgresql() {
-    let (folder, database) = migrated();
-    correct_payload(&folder, |sql| drop(execute(&database, sql)));
+    correct_payload(&Site::migrated(Server::Postgres));
 }
 
 #[test]
 fn a_corrected_payload_is_delivered_on_sqlite() {
-    let folder = Folder::new();
-    correct_payload(&folder, |sql| {
-        let connection = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
-        connection.execute_batch(&sql.replace("postbox.outbox", "postbox_outbox")).unwrap();
-    });
+    correct_payload(&Site::migrated(Server::Sqlite));
 }
 
 #[test]
@@ -127,7 +123,7 @@ fn the_skip_policy_unblocks_aggregates() {
 #[test]
 fn retiring_a_stream_leaves_the_others() {
     // The first folder uses PostgreSQL, and the second SQLite.
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let streams = || -> Vec<String> {
             let status = folder.json(&["status", "--json"]);
             status.as_array().unwrap().iter().map(|s| s["stream"].as_str().unwrap().to_owned()).collect()
@@ -181,15 +177,16 @@ fn retiring_a_stream_leaves_the_others() {
 
 #[test]
 fn a_copied_database_continues_after_a_rebase() {
-    let (folder, database) = migrated();
-    let before = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
-    let relay = folder.leading_relay();
+    let site = Site::migrated(Server::Postgres);
+    let database = &site.database;
+    let before = site.folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
+    let relay = site.folder.leading_relay();
     relay.stdout.wait_for(before.trim());
     relay.stop();
 
-    let pending = folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
+    let pending = site.folder.ok(&["publish", "order", "1", "order.paid", "2"]).stdout;
     // The original needs no rebase. With the code 0, `failed_with` asserts a success that prints these words.
-    folder.run(&["rebase", "--yes"]).failed_with(0, &["nothing to do"]);
+    site.folder.run(&["rebase", "--yes"]).failed_with(0, &["nothing to do"]);
 
     let server = Postgres::shared(PgVersion::installed());
     let copy = format!("{database}_copy");

@@ -2,7 +2,7 @@
 //! free to change.
 
 use crate::support::harness::Folder;
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use postbox_testkit::page;
 
 const LIMITS: &str = "docs/reference/limits.md";
@@ -55,11 +55,11 @@ fn documented_limits_match_constants_and_schema() {
     // The row gives a multiple of `relay.events_max`, for which any value will do.
     assert_eq!(number("test: duplicates") * 8192, postbox_engine::repeated_max(8192));
 
-    let (folder, database) = fresh();
-    folder.ok(&["migrate", "outbox", "inbox", "requests"]);
+    let site = Site::new(Server::Postgres);
+    site.folder.ok(&["migrate", "outbox", "inbox", "requests"]);
     for function in ["postbox.payload_max()", "postbox.inbox_retention()", "postbox.request_retention()"] {
         let documented = value(function).replace(" bytes", "");
-        assert_eq!(execute(&database, &format!("SELECT {function}")), [[Some(documented)]], "{function}");
+        assert_eq!(site.sql(&format!("SELECT {function}")), [[documented]], "{function}");
     }
 
     for (dialect, part, expected) in [

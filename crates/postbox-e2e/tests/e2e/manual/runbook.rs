@@ -6,7 +6,7 @@
 use crate::manual::guide::listings;
 use crate::support::harness::{Folder, until};
 use crate::support::lease;
-use crate::support::postgres::{execute, migrated};
+use crate::support::site::{Server, Site};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
@@ -137,31 +137,31 @@ fn assert_took_effect(folder: &Folder, line: &str) {
 
 #[test]
 fn each_command_works_on_postgresql_full_tier() {
-    let (folder, database) = migrated();
-    let name = execute(&database, "SELECT current_database()")[0][0].clone().unwrap();
+    let site = Site::migrated(Server::Postgres);
+    let name = site.value("SELECT current_database()");
 
     // The runbook's SQL terminates a long transaction (`PID`) and rolls back a prepared one (`GID`), so create one of each.
     let open = {
-        let database = database.clone();
+        let database = site.database.clone();
         let server = Postgres::shared(PgVersion::installed());
         std::thread::spawn(move || server.execute(&database, "SELECT 'open', pg_sleep(3600)").unwrap_err().to_string())
     };
     let mut pid = None;
     until("the long transaction is open", || {
         let sql = "SELECT pid FROM pg_stat_activity WHERE query LIKE 'SELECT ''open''%'";
-        pid = execute(&database, sql).first().and_then(|row| row[0].clone());
+        pid = site.sql(sql).concat().into_iter().next();
         pid.is_some()
     });
-    execute(&database, &format!("BEGIN; SELECT 1; PREPARE TRANSACTION '{name}'"));
+    site.sql(&format!("BEGIN; SELECT 1; PREPARE TRANSACTION '{name}'"));
 
-    folder.ok(&["migrate", "inbox"]);
+    site.folder.ok(&["migrate", "inbox"]);
     for statement in lines("sql") {
         let statement = statement.replace("GID", &name).replace("EVENT_ID", "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b");
         let statement = statement.replace("ROLE relay", "ROLE CURRENT_USER").replace("PID", pid.as_ref().unwrap());
-        execute(&database, &statement.replace("DATABASE shop", &format!("DATABASE {name}")));
+        site.sql(&statement.replace("DATABASE shop", &format!("DATABASE {name}")));
     }
 
-    assert!(execute(&database, &format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{name}'")).is_empty());
+    assert!(site.sql(&format!("SELECT 1 FROM pg_prepared_xacts WHERE gid = '{name}'")).is_empty());
     let ended = open.join().unwrap();
     assert!(ended.contains("57P01"), "expected admin_shutdown: {ended}");
 
@@ -171,12 +171,12 @@ fn each_command_works_on_postgresql_full_tier() {
              FROM generate_series(1, 1000) AS id
              GROUP BY postbox.slot('order', id::text) % {shards}"
         );
-        execute(&database, &sql).into_iter().flatten().flatten().collect()
+        site.sql(&sql).concat()
     };
     let add_old_stream = || {
-        execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)");
+        site.sql("INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)");
     };
-    each_command_works(folder, &lines("sh"), aggregate_per_shard, add_old_stream);
+    each_command_works(site.folder.clone(), &lines("sh"), aggregate_per_shard, add_old_stream);
 }
 
 #[test]

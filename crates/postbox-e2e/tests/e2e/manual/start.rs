@@ -3,7 +3,7 @@
 use crate::libraries::packages;
 use crate::manual::guide::listings;
 use crate::support::harness::{Running, until};
-use crate::support::postgres::execute;
+use crate::support::site::Site;
 use crate::support::terminal::{ROOT, Terminal};
 use postbox_testkit::brokers::redis::{self, Redis};
 use postbox_testkit::page;
@@ -61,16 +61,16 @@ fn readme_needs_only_a_pooler(file: &str) {
     // The test without a pooler creates the README's database on the same server.
     let commands = readme_commands(file).replace("postbox_example", "pooled_example");
 
-    run_readme(&commands, pooler.port(), |running, database| {
+    run_readme(&commands, pooler.port(), |running, site| {
         running.stdout.wait_for("billing order");
-        execute(database, PUBLISH);
+        site.sql(PUBLISH);
         // The example's own order is the 61st.
-        until("all are billed", || execute(database, "SELECT count(*) FROM invoices") == [[Some("61".into())]]);
-        assert_bills(running, database);
+        until("all are billed", || site.sql("SELECT count(*) FROM invoices") == [["61"]]);
+        assert_bills(running, site);
 
         // Leftovers are the state that clients have left in the pool's sessions. Only `LISTEN` is expected, because the
         // example's worker has its option `listen` on.
-        let leftovers = pooler.leftovers(database).unwrap();
+        let leftovers = pooler.leftovers(&site.database).unwrap();
         assert!(leftovers.iter().all(|leftover| leftover == "LISTEN postbox_queue"), "{leftovers:?}");
     });
 }
@@ -79,10 +79,10 @@ fn readme_commands(file: &str) -> &'static str {
     listings(page("README.md"), "sh").into_iter().find(|block| block.contains(file)).unwrap()
 }
 
-/// Runs the commands in a fresh copy of the libraries. The binary under test stands for `cargo run`. `verify` gets the
-/// last command and the name of its database.
-fn run_readme(commands: &str, port: u16, verify: impl FnOnce(Running, &str)) {
-    let (setup, arguments) = commands.split_once("cargo run --").unwrap();
+/// Runs the commands in a fresh copy of the libraries. The binary under test stands for `cargo postbox`. `verify` gets the
+/// last command and its database.
+fn run_readme(commands: &str, port: u16, verify: impl FnOnce(Running, &Site)) {
+    let (setup, arguments) = commands.split_once("cargo postbox").unwrap();
     let database = setup.lines().find_map(|line| line.strip_prefix("createdb ")).unwrap();
 
     let terminal = Terminal::new(None);
@@ -94,15 +94,15 @@ fn run_readme(commands: &str, port: u16, verify: impl FnOnce(Running, &str)) {
 
     // This shell continues with the variables and the folder of the first.
     let running = terminal.start(&format!(". ./state\ncd \"$PWD\"\nsetsid postbox {arguments}"));
-    verify(running, database);
+    verify(running, &Site::existing(database));
 }
 
 /// Waits for the example's invoice, and then checks that Ctrl-C stops the command. Ctrl-C signals a whole process group, so
 /// the callers start the command with `setsid`.
-fn assert_bills(mut running: Running, database: &str) {
+fn assert_bills(mut running: Running, site: &Site) {
     let billed = "SELECT total FROM invoices JOIN orders USING (total) WHERE order_id = id";
     running.stdout.wait_for("billing order");
-    until("the order is billed", || execute(database, billed) == [[Some("10".into())]]);
+    until("the order is billed", || site.sql(billed) == [["10"]]);
 
     running.signal_group("INT");
     assert!([0, EXIT_SIGINT].contains(&running.wait()), "{}", running.stderr.text());
@@ -131,7 +131,7 @@ fn packages_apply_an_event(library: &str, language: &str, file: &str, project: &
     // `.bin/postbox` links to the binary under test. Removing it leaves only the one that the package installs.
     terminal.run(&format!("{project}\nrm .bin/postbox\nPACKAGES=$PWD/dist\n{install}"));
 
-    assert_bills(terminal.start(&format!("{project}\n{export}\nsetsid {run}")), &terminal.database);
+    assert_bills(terminal.start(&format!("{project}\n{export}\nsetsid {run}")), &terminal);
 }
 
 /// Puts the library's package files and those of the binary into the folder `dist`, as `cargo x dist` does.

@@ -4,35 +4,35 @@
 //! still unpaid then. `nightly.py` gives each night one event id, so the consumer's inbox drops repetitions.
 
 use crate::manual::guide::listings;
-use crate::support::harness::{Folder, Running, until};
-use crate::support::postgres::{execute, fresh};
+use crate::support::harness::{Running, until};
+use crate::support::site::{Server, Site, extends_site};
 use crate::support::terminal::ROOT;
 use postbox_testkit::page;
-use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::{Command, Stdio};
 
 struct Recipe {
     module: &'static str,
-    folder: Folder,
-    database: String,
+    site: Site,
 }
+
+extends_site!(Recipe);
 
 impl Recipe {
     fn new(module: &'static str, consumer: &str) -> Recipe {
         crate::libraries::prepare("python");
 
-        let (folder, database) = fresh();
+        let site = Site::new(Server::Postgres);
         // This creates postbox's tables and subscribes the consumer, so that it gets events before its workers have started.
-        folder.ok(&["run", "--migrate", "--consumer", consumer, "--", "/bin/true"]);
-        execute(&database, "CREATE TABLE orders (id text PRIMARY KEY, state text)");
-        execute(&database, "CREATE TABLE reports (night text, orders bigint)");
-        Recipe { module, folder, database }
+        site.folder.ok(&["run", "--migrate", "--consumer", consumer, "--", "/bin/true"]);
+        site.sql("CREATE TABLE orders (id text PRIMARY KEY, state text)");
+        site.sql("CREATE TABLE reports (night text, orders bigint)");
+        Recipe { module, site }
     }
 
     fn python(&self, arguments: &[&str]) -> Running {
         let mut python = Command::new(format!("{ROOT}/clients/python/.venv/bin/python"));
         python.arg("-B").args(arguments).current_dir(format!("{ROOT}/examples/recipes"));
-        python.env("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(&self.database));
+        python.env("DATABASE_URL", &self.url);
         python.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Running::new(python.spawn().unwrap())
     }
@@ -49,11 +49,11 @@ impl Recipe {
     }
 
     fn values(&self, query: &str) -> String {
-        Vec::from_iter(execute(&self.database, query).into_iter().flatten().flatten()).join(" ")
+        self.sql(query).concat().join(" ")
     }
 
     fn wait_for_inbox(&self, events: usize) {
-        until("all have arrived", || execute(&self.database, "SELECT 1 FROM postbox.inbox").len() >= events);
+        until("all have arrived", || self.sql("SELECT 1 FROM postbox.inbox").len() >= events);
         until("all are applied", || self.values("SELECT count(*) FROM postbox.queue") == "0");
     }
 }

@@ -9,30 +9,29 @@ use mongodb::bson::{Document, doc};
 use postbox::Event;
 use postbox::mongodb::{Error, Inbox, Outbox};
 use postbox_testkit::brokers::mongodb::{Mongod, shared_database, url};
-use serde_json::Value;
 use std::collections::HashSet;
 use tokio::runtime::Runtime;
 
 /// A service's database, and the folder in which `postbox` runs.
-struct Shop {
+struct MongoSource {
     folder: Folder,
     database: mongodb::Database,
     runtime: Runtime,
 }
 
-impl Shop {
+impl MongoSource {
     /// The lease is short, so that a relay soon notices an admin operation, and a standby soon takes over.
-    fn at(url: &str, config: &str) -> Shop {
+    fn at(url: &str, config: &str) -> MongoSource {
         let runtime = Runtime::new().unwrap();
         let database = runtime.block_on(mongodb::Client::with_uri_str(url)).unwrap().default_database().unwrap();
         let folder = Folder::new().env("DATABASE_URL", url).env(lease::VARIABLE, lease::SHORT);
-        let shop = Shop { folder, database, runtime };
+        let shop = MongoSource { folder, database, runtime };
         shop.configure(config);
         shop
     }
 
-    fn migrated(config: &str) -> Shop {
-        let shop = Shop::at(&shared_database().unwrap(), config);
+    fn migrated(config: &str) -> MongoSource {
+        let shop = MongoSource::at(&shared_database().unwrap(), config);
         shop.folder.ok(&["migrate"]);
         shop
     }
@@ -62,15 +61,11 @@ impl Shop {
     fn insert(&self, collection: &str, document: Document) {
         self.runtime.block_on(self.database.collection(collection).insert_one(document).into_future()).unwrap();
     }
-
-    fn status(&self) -> Value {
-        self.folder.json(&["status", "--json"])[0].clone()
-    }
 }
 
 #[test]
 fn the_url_alone_selects_the_source_and_a_standby_takes_over() {
-    let shop = Shop::at(&shared_database().unwrap(), "");
+    let shop = MongoSource::at(&shared_database().unwrap(), "");
     shop.folder.run_relay(&[]).failed_with(1, &["does not exist", "postbox migrate"]);
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("created"));
     assert!(shop.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
@@ -83,7 +78,7 @@ fn the_url_alone_selects_the_source_and_a_standby_takes_over() {
     first.stdout.wait_for(&existing);
     let standby = shop.folder.relay(&[]);
     standby.stderr.wait_for("standing by");
-    until("nothing is pending", || shop.status()["pending"] == 0);
+    until("nothing is pending", || shop.folder.status()["pending"] == 0);
 
     first.signal("KILL");
     standby.stdout.wait_for(&shop.publish("1", "order.paid"));
@@ -91,14 +86,14 @@ fn the_url_alone_selects_the_source_and_a_standby_takes_over() {
     standby.stop();
 
     shop.publish("1", "order.shipped");
-    let status = shop.status();
+    let status = shop.folder.status();
     assert_eq!(status["pending"], 1, "{status}");
     assert_eq!(status["pending_is_estimate"], false, "{status}");
 }
 
 #[test]
 fn a_document_with_other_names_is_dead_until_they_are_configured() {
-    let shop = Shop::migrated("[source.mongodb]\ncollection = 'events'\n");
+    let shop = MongoSource::migrated("[source.mongodb]\ncollection = 'events'\n");
     let id = mongodb::bson::oid::ObjectId::new();
     shop.insert("events", doc! { "_id": id, "order": { "number": 42 }, "details": { "total": i64::MAX } });
 
@@ -115,7 +110,7 @@ fn a_document_with_other_names_is_dead_until_they_are_configured() {
 
 #[test]
 fn a_payload_that_mongoose_has_omitted_is_reported() {
-    let shop = Shop::migrated("");
+    let shop = MongoSource::migrated("");
     // Mongoose adds `__v` to its documents, and omits an empty object unless the schema has `minimize: false`. An event then
     // becomes a tombstone by accident. These two documents have the field `payload`, so they need no warning.
     shop.insert("outbox", doc! { "aggregateId": 1, "payload": {}, "__v": 0 });
@@ -133,7 +128,7 @@ fn a_payload_that_mongoose_has_omitted_is_reported() {
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
     let receiver = crate::commands::on_call::Receiver::start();
-    let shop = Shop::migrated(&receiver.stream_keys());
+    let shop = MongoSource::migrated(&receiver.stream_keys());
 
     // `play` has the assertions: it finds a dead event, pauses the stream, retries the event and resumes.
     crate::commands::on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
@@ -145,7 +140,7 @@ fn an_operator_finds_and_repairs_an_event() {
 
 #[test]
 fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
-    let shop = Shop::migrated("routes = [{ event_type = 'order.*', topic = 'orders' }]\ndead = 'block'");
+    let shop = MongoSource::migrated("routes = [{ event_type = 'order.*', topic = 'orders' }]\ndead = 'block'");
     for (aggregate, kind) in [("1", "unroutable"), ("1", "order.placed"), ("2", "order.placed")] {
         shop.publish(aggregate, kind);
     }
@@ -166,7 +161,7 @@ fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
 /// The checkpoint must advance even without events, because a stream stops once the oplog no longer contains it.
 #[test]
 fn every_single_run_stores_the_position_of_a_quiet_collection() {
-    let shop = Shop::migrated("");
+    let shop = MongoSource::migrated("");
     let state = shop.database.collection::<Document>("postbox_state");
 
     let mut checkpoints = HashSet::new();
@@ -183,10 +178,10 @@ fn every_single_run_stores_the_position_of_a_quiet_collection() {
 
 #[test]
 fn a_stream_keeps_the_id_field_that_was_unique_at_its_start() {
-    let shop = Shop::migrated("");
+    let shop = MongoSource::migrated("");
     let command = |command| shop.runtime.block_on(shop.database.run_command(command).into_future()).unwrap();
     // Asserts that `postbox check` exits with 0 and prints these words.
-    let check = |words: &[&str]| crate::table::check(&shop.folder, 0, words);
+    let check = |words: &[&str]| shop.folder.check(0, words);
 
     // `messageId` counts as the event id only with a unique index, so `_id` is used for now. The header `outbox_id` carries
     // an id that is not a UUID.
@@ -204,7 +199,7 @@ fn a_stream_keeps_the_id_field_that_was_unique_at_its_start() {
 
 #[test]
 fn a_replay_sends_the_published_documents_in_order() {
-    let shop = Shop::migrated("");
+    let shop = MongoSource::migrated("");
     let folder = &shop.folder;
     let ids = Vec::from_iter((0..120).map(|_| shop.publish("1", "order.changed")));
     let other = shop.publish("2", "order.placed");
@@ -217,7 +212,7 @@ fn a_replay_sends_the_published_documents_in_order() {
     assert_eq!(folder.json(&["events", "discard", "--state", "replay", "--yes", "--json"])["changed"], 120);
 
     replay();
-    assert_eq!(shop.status()["replay"], 120);
+    assert_eq!(shop.folder.status()["replay"], 120);
     let sent = folder.ok(&["relay", "--once"]).stdout;
     assert!(ids.iter().map(|id| sent.find(id).unwrap()).is_sorted());
     // These are the 120 replays and the pending event.
@@ -230,7 +225,7 @@ fn a_replay_sends_the_published_documents_in_order() {
 
 #[test]
 fn no_document_is_sent_again_under_another_id() {
-    let shop = Shop::migrated("");
+    let shop = MongoSource::migrated("");
     shop.publish("1", "order.placed");
     crate::relay::once::once(&shop.folder, 0, 1);
 
@@ -249,7 +244,7 @@ fn no_document_is_sent_again_under_another_id() {
 #[test]
 fn reconcile_resends_a_missing_event_once() {
     let url = shared_database().unwrap();
-    let shop = Shop::at(&url, "");
+    let shop = MongoSource::at(&url, "");
     shop.folder.ok(&["migrate", "outbox", "inbox"]);
     let id = shop.publish("1", "order.placed");
     crate::relay::once::once(&shop.folder, 0, 1);
@@ -282,7 +277,7 @@ fn an_authority_in_the_systems_store_is_trusted_full_tier() {
 #[test]
 fn successors_say_why_they_wait_for_a_lease_that_was_not_released_full_tier() {
     let server = Mongod::single_member(&[]).unwrap();
-    let shop = Shop::at(&url(&[server.port], "shop"), "");
+    let shop = MongoSource::at(&url(&[server.port], "shop"), "");
     shop.folder.ok(&["migrate"]);
     let first = shop.folder.leading_relay();
 
@@ -328,7 +323,7 @@ fn invalid_settings_are_refused_without_showing_the_password() {
 
 #[test]
 fn the_rust_crate_writes_only_in_a_transaction_and_accepts_an_event_once() {
-    let shop = Shop::migrated("");
+    let shop = MongoSource::migrated("");
     shop.folder.ok(&["migrate", "inbox"]);
     let outbox = Outbox::new(&shop.database);
     let inbox = Inbox::new(&shop.database, "billing");
@@ -362,7 +357,7 @@ fn the_rust_crate_writes_only_in_a_transaction_and_accepts_an_event_once() {
 fn elections_lose_and_reorder_nothing_full_tier() {
     let mut members = Mongod::replica_set(3, &[]).unwrap();
     let ports = Vec::from_iter(members.iter().map(|member| member.port));
-    let shop = Shop::at(&url(&ports, "shop"), "");
+    let shop = MongoSource::at(&url(&ports, "shop"), "");
     shop.folder.ok(&["migrate"]);
     let relay = shop.folder.leading_relay();
 

@@ -1,7 +1,7 @@
 //! Checks the rules in deploy/alerts and the metrics reference against the runbook and a relay's exported metrics.
 
 use crate::monitoring::{address, get};
-use crate::support::postgres::fresh;
+use crate::support::site::{Server, Site};
 use std::collections::BTreeSet;
 use std::process::Command;
 
@@ -40,7 +40,7 @@ fn names(text: &str) -> BTreeSet<&str> {
 #[test]
 fn alerts_and_reference_match_the_exported_metrics() {
     // Only a configuration with a consumer exports the consumers' metrics.
-    let (folder, _) = fresh();
+    let folder = Site::new(Server::Postgres).folder;
     std::fs::write(folder.file("postbox.toml"), "stream.main.sink = 'queue'\nreceive.billing.from = 'queue'").unwrap();
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();

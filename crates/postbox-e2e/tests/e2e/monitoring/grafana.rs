@@ -31,7 +31,8 @@ fn every_query_returns_data_and_consumer_lag_is_exact_full_tier() {
 
     // The real group has the topic's name. The group `misspelled` does not exist, which the relay must log. The empty
     // argument adds no keys to `[stream.main.kafka]`.
-    let (folder, _) = to_topic(&kafka.bootstrap(), &topic, &format!("consumer_groups = ['{topic}', 'misspelled']"), "");
+    let folder =
+        to_topic(&kafka.bootstrap(), &topic, &format!("consumer_groups = ['{topic}', 'misspelled']"), "").folder;
     let publish = || folder.ok(&["publish", "order", "1", "order.placed", "{}"]);
     for _ in 0..3 {
         publish();

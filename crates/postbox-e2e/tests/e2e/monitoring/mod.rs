@@ -11,9 +11,9 @@ mod observability;
 mod stalls;
 
 use crate::support::harness::{DEADLINE, Exited, Folder, Running, eventually, until};
-use crate::support::postgres::{execute, migrated};
+use crate::support::site::{Server, Site};
 use crate::webhook::request;
-use postbox_testkit::services::{PgVersion, Postgres, free_port};
+use postbox_testkit::services::free_port;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -122,10 +122,10 @@ pub(crate) fn ready(relay: &Running) {
 
 #[test]
 fn metrics_count_deliveries_and_agree_with_status() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let routes = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
-    std::fs::write(folder.file("postbox.toml"), routes).unwrap();
-    let relay = folder.leading_relay();
+    site.write_config(routes);
+    let relay = site.folder.leading_relay();
     ready(&relay);
 
     let address = address(&relay);
@@ -138,8 +138,7 @@ fn metrics_count_deliveries_and_agree_with_status() {
     assert_eq!(idle["postbox_ready_streams{stream=\"main\",sink=\"stdout\"}"], 1.0);
 
     // Of these events, 20 are published, one is delayed, and one becomes dead because no route matches its type.
-    execute(
-        &database,
+    site.sql(
         "SELECT postbox.publish('order', n::text, 'order.placed', '1') FROM generate_series(1, 20) n; \
          SELECT postbox.publish('order', '1', 'order.due', '1', available_at => now() + interval '1 hour'); \
          SELECT postbox.publish('order', '2', 'unknown', '1')",
@@ -167,7 +166,7 @@ fn metrics_count_deliveries_and_agree_with_status() {
     let dead = || metrics(&address).get(&format!("postbox_dead_events{DATABASE_LABELS}")) == Some(&1.0);
     until("the metrics are refreshed", dead);
     let now = metrics(&address);
-    let status = folder.json(&["status", "--json"])[0].clone();
+    let status = site.folder.status();
     for name in ["pending", "retry", "waiting", "delayed", "replay", "dead"] {
         assert_eq!(
             now[&format!("postbox_{name}_events{DATABASE_LABELS}")],
@@ -180,13 +179,13 @@ fn metrics_count_deliveries_and_agree_with_status() {
     // A dead event's age counts from its creation, and a bin's from when the cursor passed it. Both become an hour or more.
     let old = "UPDATE postbox.held SET event_created_at = now() - interval '1 hour'; \
                UPDATE postbox.cursor SET at = at - interval '2 hours'";
-    execute(&database, old);
+    site.sql(old);
     for (metric, json) in
         [(format!("dead_age_seconds{DATABASE_LABELS}"), "oldest_dead_s"), ("bin_age_seconds".into(), "oldest_bin_s")]
     {
         let metric = || metrics(&address)[&format!("postbox_{metric}")];
         until("the age is exported", || metric() > 3_000.0);
-        let status = folder.json(&["status", "--json"])[0][json].as_f64().unwrap();
+        let status = site.folder.status()[json].as_f64().unwrap();
         assert!((status - metric()).abs() < 60.0, "{json}: {status} and {}", metric());
     }
     relay.stop();
@@ -205,15 +204,15 @@ fn a_slow_destination_keeps_the_relay_ready_full_tier() {
         }
     });
 
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let config = format!(
         "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\nurl = \"{url}\"\nallow_private = true\n\
          secret = \"whsec_c2VjcmV0LWtleS1vZi10aGlzLXRlc3Q=\"\n"
     );
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    execute(&database, "SELECT postbox.publish('order', '1', 'order.changed', '1') FROM generate_series(1, 240)");
+    site.write_config(&config);
+    site.sql("SELECT postbox.publish('order', '1', 'order.changed', '1') FROM generate_series(1, 240)");
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     let address = address(&relay);
     let published =
         || metrics(&address)["postbox_published_events_total{stream=\"main\",shard=\"0\",sink=\"webhook\"}"];
@@ -255,7 +254,7 @@ fn only_the_default_port_has_a_fallback() {
 
 #[test]
 fn a_standby_is_ready() {
-    let (folder, _) = migrated();
+    let folder = Site::migrated(Server::Postgres).folder;
     let first = folder.leading_relay();
     let second = folder.relay(&[]);
     ready(&second);
@@ -270,38 +269,39 @@ fn a_standby_is_ready() {
 
 #[test]
 fn revoked_privileges_are_reported_full_tier() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
+    let database = &site.database;
     let relay = format!("relay_{database}");
-    execute(&database, &folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{relay}")]).stdout);
-    execute(&database, &format!("ALTER ROLE {relay} LOGIN"));
-    let port = Postgres::shared(PgVersion::installed()).port();
+    site.sql(&site.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{relay}")]).stdout);
+    site.sql(&format!("ALTER ROLE {relay} LOGIN"));
+    let port = site.postgres().port();
     let running = Folder::new().env("DATABASE_URL", &format!("postgres://{relay}@127.0.0.1:{port}/{database}"));
     let running = running.leading_relay();
     ready(&running);
 
-    execute(&database, &format!("REVOKE INSERT ON postbox.cursor FROM {relay}"));
+    site.sql(&format!("REVOKE INSERT ON postbox.cursor FROM {relay}"));
     // An idle relay does not write its cursor, so it needs an event to notice the missing privilege.
-    folder.ok(&["publish", "order", "1", "order.placed", "1"]);
+    site.folder.ok(&["publish", "order", "1", "order.placed", "1"]);
     not_ready(&running, "database", &["INSERT on", "cursor", "--roles"]);
 
-    execute(&database, &format!("GRANT INSERT ON postbox.cursor TO {relay}"));
+    site.sql(&format!("GRANT INSERT ON postbox.cursor TO {relay}"));
     ready(&running);
-    until("the event is settled", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    until("the event is settled", || site.folder.status()["pending"] == 0);
     running.stop();
 }
 
 #[test]
 fn dropped_tables_are_reported_full_tier() {
-    let (folder, database) = migrated();
-    let relay = folder.leading_relay();
+    let site = Site::migrated(Server::Postgres);
+    let relay = site.folder.leading_relay();
     ready(&relay);
 
-    execute(&database, "DROP SCHEMA postbox CASCADE");
+    site.sql("DROP SCHEMA postbox CASCADE");
     not_ready(&relay, "database", &["the outbox does not exist", "\"mend\":\"postbox migrate\""]);
 
-    folder.ok(&["migrate"]);
+    site.folder.ok(&["migrate"]);
     ready(&relay);
-    let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
+    let id = site.folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
     relay.stdout.wait_for(id.trim());
     relay.stop();
 }
@@ -364,7 +364,7 @@ fn an_unavailable_receiver_of_a_route_is_reported_full_tier() {
 #[test]
 fn heartbeats_are_measured_or_reported_missing_full_tier() {
     // An outbox on PostgreSQL, and one on SQLite.
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let folder = folder.env("POSTBOX__HEARTBEAT__EVERY", "1s");
         let relay = folder.leading_relay();
         relay.stdout.wait_for("postbox.heartbeat");
@@ -387,13 +387,13 @@ fn heartbeats_are_measured_or_reported_missing_full_tier() {
 /// Nothing validates the `aggregate_seq` of a plain INSERT, so the relay is the first to notice.
 #[test]
 fn sequence_gaps_and_regressions_are_reported() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     for seq in [1, 2, 5, 5, 4] {
         let write = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, payload)";
-        execute(&database, &format!("{write} VALUES ('order', '42', {seq}, 'order.paid', '{{}}')"));
+        site.sql(&format!("{write} VALUES ('order', '42', {seq}, 'order.paid', '{{}}')"));
     }
 
-    let relay = folder.leading_relay();
+    let relay = site.folder.leading_relay();
     relay.stdout.wait_until(|lines| lines.len() == 5);
     assert!(relay.stderr.wait_for("aggregate_seq did not increase").contains("aggregate=\"order/42\""));
 

@@ -6,15 +6,15 @@
 use crate::commands::on_call::{QUOTED, Receiver};
 use crate::monitoring::{address, get, metrics};
 use crate::support::harness::DEADLINE;
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use crate::webhook::serve;
 use serde_json::Value;
 use std::sync::mpsc::channel;
 
-fn failing_outbox(sections: &str) -> (Outbox, Receiver) {
-    let outbox = Outbox::sqlite();
+fn failing_outbox(sections: &str) -> (Site, Receiver) {
+    let outbox = Site::outbox(Server::Sqlite);
     let receiver = Receiver::start();
-    outbox.configure(&format!("{sections}\n[stream.main]\n{}", receiver.stream_keys()));
+    outbox.write_config(&format!("{sections}\n[stream.main]\n{}", receiver.stream_keys()));
     (outbox, receiver)
 }
 
@@ -65,8 +65,8 @@ fn results_and_attempts_are_counted_by_event_type() {
     outbox.folder.ok(&["publish", "order", "secret-key", "order.placed", "1"]);
 
     let relay = outbox.folder.leading_relay();
-    outbox.wait_for("dead", 1);
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("dead", 1);
+    outbox.wait_for_status("pending", 0);
 
     let address = address(&relay);
     let stream = "stream=\"main\",sink=\"webhook\"";
@@ -97,10 +97,11 @@ fn slack_and_pagerduty_are_notified_full_tier() {
     let notify = format!(
         "[notify]\nslack_webhook = '{url}/slack'\npagerduty_url = '{url}/pager'\npagerduty_key = 'key'\nlag_max = '1s'"
     );
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let failing = serve(|_, _| (422, QUOTED));
     let routes = "routes = [{ event_type = 'order.*', topic = 't' }]\nretry = { base = '1h', pause_max = '1h' }";
-    outbox.configure(&format!("{notify}\n[stream.main]\n{}{routes}", crate::table::failures::webhook_keys(&failing)));
+    let webhook = crate::table::failures::webhook_keys(&failing);
+    outbox.write_config(&format!("{notify}\n[stream.main]\n{webhook}{routes}"));
 
     // The first event waits an hour for its retry, which causes the lag alert. The second matches no route, and so is dead.
     // Unless it is escaped, its aggregate id would notify everyone in a Slack channel.

@@ -4,11 +4,11 @@
 //! and the log, `status`, `check` and the dashboard agree.
 
 use crate::monitoring::{not_ready, ready};
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 
 #[test]
 fn a_failing_write_is_reported_everywhere_full_tier() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     let relay = outbox.folder.leading_relay();
 
     // The relay can no longer save its position in the outbox.
@@ -20,7 +20,7 @@ fn a_failing_write_is_reported_everywhere_full_tier() {
     not_ready(&relay, "database", &["frozen for the audit"]);
 
     outbox.sql("DROP TRIGGER no ON postbox.cursor");
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("pending", 0);
     outbox.folder.ok(&["check"]);
     ready(&relay);
 }
@@ -29,11 +29,11 @@ fn a_failing_write_is_reported_everywhere_full_tier() {
 fn a_missing_destination_is_reported_everywhere_full_tier() {
     use postbox_testkit::brokers::redis::{Redis, url};
 
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let server = Redis::shared().unwrap();
     // The Redis stream `later` does not exist, and by default the sink does not create it. With only one attempt allowed,
     // the events would be dead if a missing destination used an attempt.
-    outbox.configure(&format!(
+    outbox.write_config(&format!(
         "[stream.main]\nsink = 'redis'\nroutes = [{{ topic = 'later' }}]\nretry.attempts_max = 1\nredis.url = {:?}",
         url(server.port)
     ));
@@ -47,7 +47,7 @@ fn a_missing_destination_is_reported_everywhere_full_tier() {
     // Redis has no command that only creates a stream, so this creates a consumer group along with it.
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(server.run::<()>("XGROUP CREATE later readers $ MKSTREAM")).unwrap();
-    outbox.wait_for("retry", 0);
+    outbox.wait_for_status("retry", 0);
     assert_eq!(runtime.block_on(server.run::<usize>("XLEN later")).unwrap(), 2);
     outbox.folder.ok(&["check"]);
 }

@@ -4,4 +4,4 @@ mod commits;
 mod retries;
 mod routes;
 mod setting;
-mod shop;
+mod site;

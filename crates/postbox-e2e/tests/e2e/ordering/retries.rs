@@ -1,12 +1,12 @@
 //! The preview of `postbox events retry` counts the events that may arrive after later ones of their aggregate.
 //!
 //! Such events are overtaken. A dead event has failed permanently. Later events of its aggregate proceed under the policy
-//! `skip`, and wait under `block`. A `Site` is a database with an outbox and a queue. Its `apply` acts as a consumer's
+//! `skip`, and wait under `block`. A `DeploySite` is a database with an outbox and a queue. Its `apply` acts as a consumer's
 //! worker, and returns the types of the applied events.
 
-use crate::deploys::Site;
-use crate::receive::Server;
+use crate::deploys::DeploySite;
 use crate::support::harness::Folder;
+use crate::support::site::Server;
 use serde_json::Value;
 
 /// Runs a stream for each `dead` policy, in which `placed` is dead for lack of a route. Order 1 has a later event,
@@ -59,7 +59,7 @@ fn counts_only_overtaken_events(folder: &Folder, expire: impl FnOnce()) {
 
 #[test]
 fn postgres_counts_only_overtaken_events() {
-    let site = Site::new(Server::Postgres);
+    let site = DeploySite::new(Server::Postgres);
 
     counts_only_overtaken_events(&site.folder, || {
         // Bin -1 is the partition for old events that retention must keep.
@@ -81,7 +81,7 @@ fn sqlite_counts_only_overtaken_events() {
 /// This source cannot rule out that an event was overtaken, so order 2 counts too.
 #[test]
 fn mysql_counts_all_dead_events() {
-    let site = Site::new(Server::MySql);
+    let site = DeploySite::new(Server::MySql);
     fail_two_orders(&site.folder, &["skip"]);
 
     assert_eq!(overtaken(&site.folder, "--stream skip"), 2);
@@ -90,7 +90,7 @@ fn mysql_counts_all_dead_events() {
 #[test]
 fn a_queue_counts_the_events_that_do_not_block() {
     for server in [Server::Postgres, Server::MySql] {
-        let site = Site::new(server);
+        let site = DeploySite::new(server);
         let skips = "retry.attempts_max = 1\ndead = 'skip'";
         let file = site.queue_file(&[("skips", skips), ("blocks", "retry.attempts_max = 1")]);
         let _relay = site.lead(&format!("--config {file}"));

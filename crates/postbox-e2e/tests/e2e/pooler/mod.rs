@@ -4,10 +4,10 @@
 //! locks and other state left in them. `postbox.wake` makes writers notify an idle relay. `check` asserts the exit code and
 //! words of `postbox check`. `refused` asserts that a relay exits with 1 and prints the given words.
 
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::{Folder, Running, refused, until};
 use crate::support::lease;
-use crate::support::postgres::{execute, fresh, migrated, refused};
-use crate::table::{check, messages};
+use crate::support::site::{Server, Site};
+use crate::table::messages;
 use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
 
 fn pooler(mode: &str) -> PgBouncer {
@@ -27,24 +27,25 @@ fn publish(folder: &Folder) -> String {
 
 #[test]
 fn a_relay_works_in_transaction_mode() {
-    let (_, database) = fresh();
-    execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
+    let site = Site::new(Server::Postgres);
+    let database = &site.database;
+    site.sql(&format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = rotating_pooler();
-    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(database));
 
     folder.ok(&["migrate"]);
     // The check passes, but names what this mode lacks: notifications from writers, and early takeover.
-    check(&folder, 0, &["transaction mode works", "wake an idle relay", "before its lease expires", SOURCE_URL]);
+    folder.check(0, &["transaction mode works", "wake an idle relay", "before its lease expires", SOURCE_URL]);
 
     let relay = folder.leading_relay();
     relay.stdout.wait_for(&publish(&folder));
     assert!(folder.ok(&["status"]).stdout.contains("behind a pooler in transaction mode"));
-    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+    assert_eq!(pooler.leftovers(database).unwrap(), [""; 0]);
     relay.stop();
 
     let pending = publish(&folder);
     // The first change imitates a restore on another server, for `rebase`. The second is damage for `repair`.
-    execute(&database, "UPDATE postbox.cursor SET system_id = 1; ALTER TABLE postbox.outbox_0 SET UNLOGGED");
+    site.sql("UPDATE postbox.cursor SET system_id = 1; ALTER TABLE postbox.outbox_0 SET UNLOGGED");
     folder.ok(&["repair", "--yes"]);
     folder.ok(&["rebase", "--yes"]);
     folder.ok(&["reshard", "main", "2"]);
@@ -56,17 +57,17 @@ fn a_relay_works_in_transaction_mode() {
 
     let create_index = ["events", "index", "create", "--aggregate"];
     folder.run(&create_index).failed_with(1, &["changing a search index", "pool_mode = transaction", SOURCE_URL]);
-    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+    assert_eq!(pooler.leftovers(database).unwrap(), [""; 0]);
 
-    let direct = folder.env(SOURCE_URL, &Postgres::shared(PgVersion::installed()).url(&database));
+    let direct = folder.env(SOURCE_URL, &site.url);
     direct.ok(&create_index);
-    assert!(!check(&direct, 0, &["writers notify"]).contains("transaction mode"));
+    assert!(!direct.check(0, &["writers notify"]).contains("transaction mode"));
 }
 
 /// Early takeover is off if either the holder or the standby is behind a pooler in transaction mode.
 #[test]
 fn a_pooled_and_a_direct_relay_wait_for_each_others_leases() {
-    let (_, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let pooler = rotating_pooler();
     let start = |url: &str| {
         let folder = Folder::with_config("[stream.main]\nsink = 'stdout'\nshards = 4");
@@ -76,48 +77,48 @@ fn a_pooled_and_a_direct_relay_wait_for_each_others_leases() {
 
     let replace = |victim: Running, survivor: &Running| {
         let is_shared = "SELECT count(DISTINCT owner) = 2 AND count(owner) = 4 FROM postbox.lease";
-        until("both relays have shards", || execute(&database, is_shared)[0][0].as_deref() == Some("t"));
+        until("both relays have shards", || site.sql(is_shared)[0][0] == "t");
         victim.kill();
 
         let publish = "SELECT postbox.publish('order', n::text, 'order.placed', '{}') FROM generate_series(1, 40) n";
-        for id in execute(&database, publish).into_iter().flatten().flatten() {
+        for id in site.sql(publish).concat() {
             survivor.stdout.wait_for(&id);
         }
         assert!(!survivor.stderr.text().contains("taking over early"), "{}", survivor.stderr.text());
     };
 
-    let (direct, _folder) = start(&Postgres::shared(PgVersion::installed()).url(&database));
-    let (pooled, _folder) = start(&pooler.url(&database));
+    let (direct, _folder) = start(&site.url);
+    let (pooled, _folder) = start(&pooler.url(&site.database));
     replace(pooled, &direct);
 
-    let (pooled, _folder) = start(&pooler.url(&database));
+    let (pooled, _folder) = start(&pooler.url(&site.database));
     replace(direct, &pooled);
-    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+    assert_eq!(pooler.leftovers(&site.database).unwrap(), [""; 0]);
 }
 
 /// Runs the commands through the pooler while a relay connects directly. `insert` writes an event that no route matches.
 fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
-    let (direct, database) = fresh();
+    let direct = Site::new(Server::Postgres);
     let pooler = rotating_pooler();
-    execute(&database, table);
+    direct.sql(table);
     let config = |event_type: &str| {
         format!("{source}\n[stream.main]\nsink = 'stdout'\nroutes = [{{ event_type = '{event_type}', topic = 't' }}]")
     };
-    let pooled = Folder::with_config(&config("*")).env("DATABASE_URL", &pooler.url(&database));
+    let pooled = Folder::with_config(&config("*")).env("DATABASE_URL", &pooler.url(&direct.database));
     pooled.ok(&["migrate"]);
     pooled.ok(&["migrate", "inbox"]);
 
     let is_own_outbox = source.is_empty();
     if !is_own_outbox {
         // The pooler is the only problem (exit code 3), and the check still goes on to the privileges.
-        check(&pooled, 3, &["pool_mode = transaction", SOURCE_URL, "privileges", "1 problem"]);
+        pooled.check(3, &["pool_mode = transaction", SOURCE_URL, "privileges", "1 problem"]);
         refused(&pooled, &["reads an existing table", "pool_mode = transaction", SOURCE_URL]);
     }
 
-    std::fs::write(direct.file("postbox.toml"), config("other")).unwrap();
-    execute(&database, insert);
-    execute(&database, insert);
-    let relay = direct.leading_relay();
+    std::fs::write(direct.folder.file("postbox.toml"), config("other")).unwrap();
+    direct.sql(insert);
+    direct.sql(insert);
+    let relay = direct.folder.leading_relay();
     until("both events are dead", || pooled.json(&["status", "--json"])[0]["dead"] == 2);
     relay.stop();
 
@@ -127,14 +128,14 @@ fn commands_work_through_the_pooler(table: &str, source: &str, insert: &str) {
     pooled.ok(&["events", "discard", discarded, "--why", "a test", "--yes"]);
     pooled.ok(&["events", "retry", retried, "--yes"]);
 
-    std::fs::write(direct.file("postbox.toml"), config("*")).unwrap();
-    let relay = direct.leading_relay();
+    std::fs::write(direct.folder.file("postbox.toml"), config("*")).unwrap();
+    let relay = direct.folder.leading_relay();
     until("the event is published", || pooled.json(&["trace", retried, "--json"])[0]["state"] == "published");
     pooled.ok(&["events", "replay", retried, "--yes"]);
     assert!(messages(&relay, 2).iter().all(|message| message["id"] == retried));
     relay.stop();
 
-    assert_eq!(pooler.leftovers(&database).unwrap(), [""; 0]);
+    assert_eq!(pooler.leftovers(&direct.database).unwrap(), [""; 0]);
 }
 
 #[test]
@@ -154,13 +155,14 @@ fn commands_on_a_table_work_in_transaction_mode() {
 
 #[test]
 fn a_wrong_password_through_a_pooler_stops_the_relay() {
-    let (_, database) = migrated();
-    let pooler = PgBouncer::start_with_password(Postgres::shared(PgVersion::installed()).port(), "secret").unwrap();
-    let folder = Folder::with_config("source.password_file = 'password'").env("DATABASE_URL", &pooler.url(&database));
+    let site = Site::migrated(Server::Postgres);
+    let pooler = PgBouncer::start_with_password(site.postgres().port(), "secret").unwrap();
+    let folder =
+        Folder::with_config("source.password_file = 'password'").env("DATABASE_URL", &pooler.url(&site.database));
 
     std::fs::write(folder.file("password"), "wrong").unwrap();
     refused(&folder, &["authentication failed", "check the user, the password"]);
-    refused(&Folder::new().env("DATABASE_URL", &pooler.url(&database)), &["requires a password"]);
+    refused(&Folder::new().env("DATABASE_URL", &pooler.url(&site.database)), &["requires a password"]);
 
     // A byte order mark and a Windows line ending are not part of the password.
     std::fs::write(folder.file("password"), "\u{feff}secret\r\n").unwrap();
@@ -172,18 +174,19 @@ const WRITERS_NOTIFY: &str = "SELECT last_value < extract(epoch FROM clock_times
 
 #[test]
 fn a_relay_behind_a_session_pooler_is_woken() {
-    let (direct, database) = migrated();
-    execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
+    let direct = Site::migrated(Server::Postgres);
+    let database = &direct.database;
+    direct.sql(&format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = pooler("session");
-    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
-    let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &Postgres::shared(PgVersion::installed()).url(&database));
-    let query_value = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(database));
+    let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &direct.url);
+    let query_value = |sql: &str| direct.value(sql);
     folder.ok(&["check"]);
 
     let relay = folder.leading_relay();
     for _ in 0..3 {
         until("the relay is idle", || query_value(WRITERS_NOTIFY) == "t");
-        let id = direct.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+        let id = direct.folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
         relay.stdout.wait_for(id.trim());
     }
 
@@ -197,11 +200,12 @@ fn a_relay_behind_a_session_pooler_is_woken() {
 /// clients than the pool has sessions, and must wake a relay that connects directly.
 #[test]
 fn writers_behind_a_transaction_pooler_wake_the_relay() {
-    let (folder, database) = migrated();
-    execute(&database, &format!("ALTER DATABASE {database} SET postbox.wake = on"));
+    let site = Site::migrated(Server::Postgres);
+    let database = &site.database;
+    site.sql(&format!("ALTER DATABASE {database} SET postbox.wake = on"));
     let pooler = pooler("transaction");
-    let relay = folder.leading_relay();
-    let is_idle = || execute(&database, WRITERS_NOTIFY)[0][0].as_deref() == Some("t");
+    let relay = site.folder.leading_relay();
+    let is_idle = || site.sql(WRITERS_NOTIFY)[0][0] == "t";
 
     let call = "SELECT postbox.publish('order', '1', 'order.placed', '1')";
     let insert = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
@@ -209,14 +213,14 @@ fn writers_behind_a_transaction_pooler_wake_the_relay() {
                   RETURNING event_id";
     for sql in [call, insert] {
         until("the relay is idle", is_idle);
-        let rows = pooler.execute(&database, sql).unwrap();
+        let rows = pooler.execute(database, sql).unwrap();
         relay.stdout.wait_for(rows[0][0].as_deref().unwrap());
     }
 
     until("the relay is idle", is_idle);
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     let ids = runtime.block_on(async {
-        let url = || pooler.url(&database);
+        let url = || pooler.url(database);
         let writers: Vec<_> = (0..CLIENTS).map(|n| tokio::spawn(publish_with_each_driver(url(), n))).collect();
         let mut ids = Vec::new();
         for writer in writers {
@@ -284,9 +288,9 @@ fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
     const LEAKED: &str = "SELECT current_setting('lock_timeout') <> '0' OR current_setting('statement_timeout') <> '0', \
                           pg_sleep(random() / 1000)";
 
-    let (_, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     let pooler = pooler("transaction");
-    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&database));
+    let folder = Folder::new().env("DATABASE_URL", &pooler.url(&site.database));
 
     std::thread::scope(|scope| {
         let commands = scope.spawn(|| {
@@ -299,7 +303,7 @@ fn a_busy_transaction_pool_never_gets_our_settings_full_tier() {
 
         let application = || loop {
             let is_last_round = commands.is_finished();
-            assert_eq!(pooler.execute(&database, LEAKED).unwrap()[0][0].as_deref(), Some("f"));
+            assert_eq!(pooler.execute(&site.database, LEAKED).unwrap()[0][0].as_deref(), Some("f"));
             if is_last_round {
                 break;
             }

@@ -6,11 +6,9 @@
 //! `refused` asserts that a relay exits with 1 and prints the given words.
 
 use crate::monitoring::not_ready;
-use crate::support::harness::{Running, until};
-use crate::support::outbox::{Outbox, payloads};
-use crate::support::postgres::{fresh, refused};
+use crate::support::harness::{Running, payloads, refused, until};
+use crate::support::site::{Server, Site};
 use crate::upgrade::install_version_1;
-use postbox_testkit::services::{PgVersion, Postgres};
 
 const COLUMNS: &str = "aggregate_type, aggregate_id, event_type, payload";
 const RESTART: &str = "DELETE FROM postbox.outbox; ALTER TABLE postbox.outbox ALTER id RESTART";
@@ -33,10 +31,10 @@ fn insert_with(column: &str, value: &str, payload: usize) -> String {
 }
 
 /// A running relay that has published events 1 to 100.
-fn relay_after_100(outbox: &Outbox) -> Running {
+fn relay_after_100(outbox: &Site) -> Running {
     let relay = outbox.folder.leading_relay();
     outbox.sql(&insert(1, 100));
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("pending", 0);
     relay
 }
 
@@ -45,7 +43,7 @@ fn assert_delivered(relay: &Running, first: usize, last: usize) {
 }
 
 /// `change` also writes events 101 to `last`. The relay stops and names `cause`; after a repair, all arrive in order.
-fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) {
+fn stops_until_repaired(outbox: Site, change: &str, last: usize, cause: &str) {
     // A repair fences the running relay, which then waits for its lease to expire.
     let outbox = outbox.with_short_lease();
     let relay = relay_after_100(&outbox);
@@ -61,7 +59,7 @@ fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) 
     outbox.folder.ok(&["repair", "--yes"]);
     outbox.sql(&insert(last + 1, last + 1));
     assert_delivered(&relay, 1, last + 1);
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("pending", 0);
     outbox.folder.ok(&["check"]);
     // The command succeeds. `failed_with` is used only to assert the exit code and the message.
     outbox.folder.run(&["repair", "--yes"]).failed_with(0, &["nothing to repair"]);
@@ -70,13 +68,13 @@ fn stops_until_repaired(outbox: Outbox, change: &str, last: usize, cause: &str) 
 #[test]
 fn row_level_security() {
     // A superuser bypasses row-level security, so the relay needs an ordinary role, from which a policy could hide rows.
-    let mut outbox = Outbox::postgres();
-    let database = outbox.database.clone().unwrap();
+    let mut outbox = Site::outbox(Server::Postgres);
+    let database = outbox.database.clone();
     let role = format!("relay_{database}");
     outbox.sql(&outbox.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{database},{role}")]).stdout);
     outbox.sql(&format!("ALTER ROLE {role} LOGIN"));
-    let url = Postgres::shared(PgVersion::installed()).url(&database).replace("postgres@", &format!("{role}@"));
-    outbox.folder = outbox.folder.env("DATABASE_URL", &url).env("POSTBOX__HTTP__LISTEN", "127.0.0.1:0");
+    let url = outbox.url.replace("postgres@", &format!("{role}@"));
+    outbox = outbox.env("DATABASE_URL", &url).env("POSTBOX__HTTP__LISTEN", "127.0.0.1:0");
 
     for table in ["outbox", "held", "cursor"] {
         outbox.sql(&format!("ALTER TABLE postbox.{table} ENABLE ROW LEVEL SECURITY"));
@@ -98,7 +96,8 @@ fn restarted_sequence() {
     // A window is the rows committed between two polls. Up to 1,000 are read at once, and more are paged by id. After 5 new
     // events the sequence is still below its old value, after 500 it has passed it, and 1,001 need paging.
     for last in [105, 600, 1_101] {
-        stops_until_repaired(Outbox::postgres(), &format!("{RESTART}; {}", insert(101, last)), last, "outbox_id_seq");
+        let change = format!("{RESTART}; {}", insert(101, last));
+        stops_until_repaired(Site::outbox(Server::Postgres), &change, last, "outbox_id_seq");
     }
 }
 
@@ -106,14 +105,14 @@ fn restarted_sequence() {
 fn sequence_set_back() {
     let change =
         format!("DELETE FROM postbox.outbox; SELECT setval('postbox.outbox_id_seq', 1); {}", insert(101, 1_101));
-    stops_until_repaired(Outbox::postgres(), &change, 1_101, "outbox_id_seq");
+    stops_until_repaired(Site::outbox(Server::Postgres), &change, 1_101, "outbox_id_seq");
 }
 
 #[test]
 fn sequence_restarted_behind_a_backlog_keeps_order() {
     // A repair fences the running relay, which then waits for its lease to expire.
-    let outbox = Outbox::postgres().with_short_lease();
-    outbox.configure("[stream.main]\nshards = 2\n");
+    let outbox = Site::outbox(Server::Postgres).with_short_lease();
+    outbox.write_config("[stream.main]\nshards = 2\n");
     let relay = relay_after_100(&outbox);
     assert_delivered(&relay, 1, 100);
     relay.stop();
@@ -135,12 +134,12 @@ fn sequence_restarted_behind_a_backlog_keeps_order() {
 fn sequence_cache() {
     // With a cache, each session draws from its own range, so ids no longer follow the order of the writes.
     let change = format!("ALTER SEQUENCE postbox.outbox_id_seq CACHE 50; {}", insert(101, 110));
-    stops_until_repaired(Outbox::postgres(), &change, 110, "CACHE 50");
+    stops_until_repaired(Site::outbox(Server::Postgres), &change, 110, "CACHE 50");
 }
 
 #[test]
 fn gaps_and_high_ids_are_harmless() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     let relay = relay_after_100(&outbox);
 
     let jump = "SELECT setval('postbox.outbox_id_seq', 1e15::bigint)";
@@ -151,27 +150,27 @@ fn gaps_and_high_ids_are_harmless() {
 #[test]
 fn explicit_low_id_in_a_large_window() {
     let change = format!("DELETE FROM postbox.outbox; {}; {}", insert_with("id", "7", 101), insert(102, 1_200));
-    stops_until_repaired(Outbox::postgres(), &change, 1_200, "set the column id");
+    stops_until_repaired(Site::outbox(Server::Postgres), &change, 1_200, "set the column id");
 }
 
 #[test]
 fn explicit_id_never_overwrites_a_held_event() {
     // A repair fences the running relay, which then waits for its lease to expire.
-    let outbox = Outbox::postgres().with_short_lease();
+    let outbox = Site::outbox(Server::Postgres).with_short_lease();
     // No route matches, so each event becomes dead and gets a row in `held`.
-    outbox.configure("[stream.main]\nroutes = [{ event_type = \"none\", topic = \"t\" }]\n");
+    outbox.write_config("[stream.main]\nroutes = [{ event_type = \"none\", topic = \"t\" }]\n");
     let relay = outbox.folder.leading_relay();
     outbox.sql(&insert_with("bin", "0", 1));
-    outbox.wait_for("dead", 1);
+    outbox.wait_for_status("dead", 1);
 
     // The second event reuses the first one's id, in another partition.
     outbox.sql(&insert_with("id, bin", "1, 1", 2));
     relay.stderr.wait_for("postbox repair");
     outbox.folder.ok(&["repair", "--yes"]);
-    outbox.wait_for("dead", 2);
+    outbox.wait_for_status("dead", 2);
 
     relay.stop();
-    outbox.configure("");
+    outbox.write_config("");
     outbox.folder.ok(&["events", "retry", "--yes"]);
     assert_delivered(&outbox.folder.leading_relay(), 1, 2);
 }
@@ -180,12 +179,12 @@ fn explicit_id_never_overwrites_a_held_event() {
 fn detached_partition() {
     let change =
         format!("{}; ALTER TABLE postbox.outbox DETACH PARTITION postbox.outbox_3", insert_with("bin", "3", 101));
-    stops_until_repaired(Outbox::postgres(), &change, 101, "outbox_3");
+    stops_until_repaired(Site::outbox(Server::Postgres), &change, 101, "outbox_3");
 }
 
 #[test]
 fn added_partitions() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     outbox.sql("CREATE TABLE postbox.rest PARTITION OF postbox.outbox DEFAULT");
     relay_after_100(&outbox).stop();
 
@@ -202,9 +201,8 @@ fn added_partitions() {
 fn changed_defaults_on_version_1() {
     // The relay would read neither row: the cursor is past transaction 5, and no cursor reads bin -1, `outbox_kept`.
     for default in ["txid SET DEFAULT '5'", "bin SET DEFAULT -1"] {
-        let (folder, database) = fresh();
-        install_version_1(&database);
-        let outbox = Outbox { folder, database: Some(database) };
+        let outbox = Site::new(Server::Postgres);
+        install_version_1(&outbox.database);
         let change = format!("ALTER TABLE postbox.outbox ALTER {default}; {}", insert(101, 110));
         stops_until_repaired(outbox, &change, 110, "default of outbox.txid or outbox.bin");
     }
@@ -212,11 +210,10 @@ fn changed_defaults_on_version_1() {
 
 #[test]
 fn unreadable_rows_are_rejected_when_written() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     let rejects = |column, value| {
-        let written = Postgres::shared(PgVersion::installed())
-            .execute(outbox.database.as_ref().unwrap(), &insert_with(column, value, 1));
-        assert!(format!("{:#}", written.unwrap_err()).contains("would never be published"), "{column} = {value}");
+        let written = outbox.try_sql(&insert_with(column, value, 1));
+        assert!(written.unwrap_err().contains("would never be published"), "{column} = {value}");
     };
 
     // The txids are in the past and in the future, no cursor reads bin -1, and ids start at 1.
@@ -235,7 +232,7 @@ fn unreadable_rows_are_rejected_when_written() {
 
 #[test]
 fn check_reports_what_repair_restores() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     relay_after_100(&outbox).stop();
 
     for (change, cause) in [
@@ -252,7 +249,7 @@ fn check_reports_what_repair_restores() {
         outbox.sql(change);
         outbox.check_reports(&[cause, "postbox repair"]);
         // This runs what the hints of `postbox check` say, until the check passes.
-        crate::support::hints::follow_hints(&outbox.folder, |sql| outbox.sql(sql));
+        crate::support::hints::follow_hints(&outbox.folder, |sql| drop(outbox.sql(sql)));
 
         let event_id = outbox.publish("after");
         assert!(outbox.folder.ok(&["relay", "--once"]).stdout.contains(&event_id), "{change}");

@@ -7,8 +7,7 @@
 //! `not_ready` waits until `/readyz` has the given reason and words, and the log, `status`, `check` and the dashboard agree.
 
 use crate::monitoring::{not_ready, ready};
-use crate::support::harness::{Folder, until};
-use crate::support::postgres::refused;
+use crate::support::harness::{Folder, refused, until};
 use crate::support::writer::Writer;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::Command;

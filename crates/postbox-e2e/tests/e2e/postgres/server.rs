@@ -4,30 +4,30 @@
 //! `refused` asserts that a relay exits with 1 and prints the given words. Exit code 2 means invalid usage, and 3 means that
 //! `postbox check` has found a problem. `leading_relay` starts a relay, and waits until it holds the lease.
 
-use crate::support::harness::{DEADLINE, Folder, until};
+use crate::support::harness::{DEADLINE, Folder, refused, until};
 use crate::support::lease;
-use crate::support::postgres::{execute, fresh, migrated, refused};
+use crate::support::site::{Server, Site};
 use postbox_testkit::services::{Mode, PgVersion, Postgres, TcpProxy};
 use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
 #[test]
 fn a_consumer_database_needs_no_outbox() {
-    let (folder, database) = fresh();
-    let stderr = folder.ok(&["migrate", "inbox", "requests"]).stderr;
+    let site = Site::new(Server::Postgres);
+    let stderr = site.folder.ok(&["migrate", "inbox", "requests"]).stderr;
     assert!(stderr.contains("created the inbox tables") && stderr.contains("created the requests tables"), "{stderr}");
-    assert!(folder.ok(&["migrate", "inbox"]).stderr.contains("nothing to do"));
+    assert!(site.folder.ok(&["migrate", "inbox"]).stderr.contains("nothing to do"));
 
     let accept = "SELECT postbox.accept('billing', '019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b')::text";
-    let accepted = [(); 2].map(|()| execute(&database, accept)[0][0].clone().unwrap());
+    let accepted = [(); 2].map(|()| site.value(accept));
     assert_eq!(accepted, ["true", "false"]);
-    assert_eq!(execute(&database, "SELECT to_regclass('postbox.outbox')::text")[0][0], None);
+    assert_eq!(site.sql("SELECT to_regclass('postbox.outbox')::text")[0][0], "NULL");
 
-    let grants = folder.ok(&["migrate", "inbox", "--print", "--roles", "billing"]).stdout;
+    let grants = site.folder.ok(&["migrate", "inbox", "--print", "--roles", "billing"]).stdout;
     assert!(grants.contains("ON \"postbox\".inbox TO \"billing\""), "{grants}");
     // Without a named part, `migrate` means the outbox, which needs two roles.
-    folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["a writer and a relay"]);
-    folder.run(&["migrate", "nonsense"]).failed_with(2, &["outbox, inbox, queue, requests, audit"]);
+    site.folder.run(&["migrate", "--print", "--roles", "billing"]).failed_with(2, &["a writer and a relay"]);
+    site.folder.run(&["migrate", "nonsense"]).failed_with(2, &["outbox, inbox, queue, requests, audit"]);
 }
 
 #[test]
@@ -38,15 +38,14 @@ fn an_event_written_by_sql_is_on_stdout_and_traced() {
 }
 
 fn an_event_is_on_stdout_and_traced(version: PgVersion) {
-    let server = Postgres::shared(version);
-    let url = server.create_database();
-    let folder = Folder::new().env("DATABASE_URL", &url);
+    let site = Site::on_version(version);
+    let folder = &site.folder;
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
 
     // The number is 2^53 + 1, which would change if the relay parsed it as a float.
     let sql = "SELECT postbox.publish('order', '42', 'order.placed', '{\"n\": 9007199254740993}')";
-    let id = server.execute(url.rsplit('/').next().unwrap(), sql).unwrap()[0][0].clone().unwrap();
+    let id = site.value(sql);
     let line = relay.stdout.wait_for(&id);
     assert!(line.contains("\"payload\":{\"n\": 9007199254740993}"), "{line}");
 
@@ -69,10 +68,11 @@ fn an_event_with_invalid_utf8_is_dead() {
     let server = Postgres::shared(PgVersion::installed());
     // A SQL_ASCII database stores any bytes, such as 0xe9, which is "é" in Latin-1 and invalid in UTF-8.
     let url = server.create_database_with("TEMPLATE template0 ENCODING 'SQL_ASCII' LOCALE 'C'");
-    let folder = Folder::new().env("DATABASE_URL", &url);
+    let site = Site::existing(url.rsplit('/').next().unwrap());
+    let folder = &site.folder;
     folder.ok(&["migrate"]);
     let bad = "SELECT postbox.publish('order', convert_from('\\xe9', 'SQL_ASCII'), 'order.placed', '{}')";
-    let bad = execute(url.rsplit('/').next().unwrap(), bad)[0][0].clone().unwrap();
+    let bad = site.value(bad);
     let good = folder.ok(&["publish", "order", "caf\u{e9}", "order.placed", "{}"]).stdout;
 
     let relay = folder.leading_relay();
@@ -87,18 +87,18 @@ fn an_event_with_invalid_utf8_is_dead() {
 
 #[test]
 fn a_failed_renewal_keeps_the_lease() {
-    let (folder, database) = migrated();
-    let relay = folder.leading_relay();
-    let epoch_and_until = || execute(&database, "SELECT epoch, until FROM postbox.lease").remove(0);
+    let site = Site::migrated(Server::Postgres);
+    let relay = site.folder.leading_relay();
+    let epoch_and_until = || site.sql("SELECT epoch, until FROM postbox.lease").remove(0);
 
-    execute(&database, "CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END'");
-    execute(&database, "CREATE TRIGGER no BEFORE UPDATE ON postbox.lease FOR EACH ROW EXECUTE FUNCTION no()");
+    site.sql("CREATE FUNCTION no() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''not now''; END'");
+    site.sql("CREATE TRIGGER no BEFORE UPDATE ON postbox.lease FOR EACH ROW EXECUTE FUNCTION no()");
     let before = epoch_and_until();
     relay.stderr.wait_for("not now");
 
-    execute(&database, "DROP TRIGGER no ON postbox.lease");
+    site.sql("DROP TRIGGER no ON postbox.lease");
     until("the lease is renewed", || epoch_and_until()[1] != before[1]);
-    let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+    let id = site.folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
     assert_eq!(epoch_and_until()[0], before[0], "the lease term is the same");
     relay.stop();
@@ -106,7 +106,7 @@ fn a_failed_renewal_keeps_the_lease() {
 
 #[test]
 fn an_unmigrated_database_names_the_command() {
-    let (folder, _) = fresh();
+    let folder = Site::new(Server::Postgres).folder;
     refused(&folder, &["postbox migrate"]);
 
     for command in ["status", "check"] {
@@ -119,7 +119,7 @@ fn an_unmigrated_database_names_the_command() {
 
 #[test]
 fn a_retention_mismatch_is_reported_until_migrated() {
-    let (folder, _) = migrated();
+    let folder = Site::migrated(Server::Postgres).folder;
     let folder = folder.env("POSTBOX__SOURCE__RETENTION", "30d");
     let check = folder.run(&["check"]);
     // These are 30 days, and the default of 7 days.
@@ -140,22 +140,24 @@ fn a_retention_mismatch_is_reported_until_migrated() {
 
 #[test]
 fn check_connects_to_the_listening_address_too() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
+    let database = site.database.clone();
     let listening = |port| format!("postgres://postgres@127.0.0.1:{port}/{database}");
-    let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &listening(Postgres::shared(PgVersion::installed()).port()));
-    assert!(folder.ok(&["check"]).stdout.contains("listen_url: connected"));
+    let listen_url = listening(site.postgres().port());
+    let site = site.env("POSTBOX__SOURCE__LISTEN_URL", &listen_url);
+    assert!(site.folder.ok(&["check"]).stdout.contains("listen_url: connected"));
 
     let port = postbox_testkit::services::free_port().unwrap();
-    let check = folder.env("POSTBOX__SOURCE__LISTEN_URL", &listening(port)).run(&["check"]);
+    let check = site.folder.env("POSTBOX__SOURCE__LISTEN_URL", &listening(port)).run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("FAIL  listen_url: "), "{check:?}");
 }
 
 #[test]
 fn a_newer_schema_asks_for_a_newer_program() {
-    let (folder, database) = migrated();
-    execute(&database, "INSERT INTO postbox.migration (part, version, checksum) VALUES ('outbox', 99, '0')");
-    refused(&folder, &["version 99", "newer postbox"]);
-    folder.run(&["migrate"]).failed_with(1, &["version 99", "newer postbox"]);
+    let site = Site::migrated(Server::Postgres);
+    site.sql("INSERT INTO postbox.migration (part, version, checksum) VALUES ('outbox', 99, '0')");
+    refused(&site.folder, &["version 99", "newer postbox"]);
+    site.folder.run(&["migrate"]).failed_with(1, &["version 99", "newer postbox"]);
 }
 
 #[test]
@@ -186,39 +188,38 @@ fn login_errors_hide_the_password() {
 
 #[test]
 fn a_password_that_is_changed_in_its_file_needs_no_restart() {
-    let mut server = Postgres::start(PgVersion::installed()).unwrap();
-    let url = server.create_database();
-    let database = url.rsplit('/').next().unwrap().to_owned();
-    server.execute(&database, "CREATE ROLE rotated SUPERUSER LOGIN PASSWORD 'old'").unwrap();
-    let hba = server.folder().join("data/pg_hba.conf");
+    let mut site = Site::on_own_server(Postgres::start(PgVersion::installed()).unwrap());
+    site.sql("CREATE ROLE rotated SUPERUSER LOGIN PASSWORD 'old'");
+    let hba = site.postgres().folder().join("data/pg_hba.conf");
     std::fs::write(hba, "host all rotated 127.0.0.1/32 scram-sha-256\nhost all all 127.0.0.1/32 trust\n").unwrap();
-    server.restart().unwrap();
+    site.postgres_mut().restart().unwrap();
 
-    let url = format!("postgres://rotated@127.0.0.1:{}/{database}", server.port());
+    let url = site.url.replace("postgres@", "rotated@");
     let folder = Folder::new().env("DATABASE_URL", &url).env("POSTBOX__SOURCE__PASSWORD_FILE", "pw");
     std::fs::write(folder.file("pw"), "old\n").unwrap();
     folder.ok(&["migrate"]);
     let relay = folder.leading_relay();
 
-    server.execute(&database, "ALTER ROLE rotated PASSWORD 'new'").unwrap();
+    site.sql("ALTER ROLE rotated PASSWORD 'new'");
     let terminate = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'rotated'";
-    server.execute(&database, terminate).unwrap();
+    site.sql(terminate);
     relay.stderr.wait_for("password authentication failed"); // the relay keeps retrying
 
     std::fs::write(folder.file("pw"), "new\n").unwrap();
     let publish = "SELECT postbox.publish('order', '1', 'order.placed', '{}')";
-    let id = server.execute(&database, publish).unwrap()[0][0].clone().unwrap();
+    let id = site.value(publish);
     relay.stdout.wait_for(&id);
     relay.stop();
 }
 
 #[test]
 fn the_printed_grants_fix_missing_privileges() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
+    let database = &site.database;
     // Roles belong to the whole server, which other tests share, so their names include the database's.
     let roles = ["service", "relay"].map(|role| format!("{role}_{database}"));
-    let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{0},{1}", roles[0], roles[1])]).stdout;
-    execute(&database, &format!("CREATE ROLE login_{database} LOGIN"));
+    let grants = site.folder.ok(&["migrate", "--print", "--roles", &format!("{0},{1}", roles[0], roles[1])]).stdout;
+    site.sql(&format!("CREATE ROLE login_{database} LOGIN"));
     let server = Postgres::shared(PgVersion::installed());
     let url = format!("postgres://login_{database}@127.0.0.1:{}/{database}", server.port());
     let login = Folder::new().env("DATABASE_URL", &url);
@@ -227,36 +228,36 @@ fn the_printed_grants_fix_missing_privileges() {
     assert!(check.code == Some(3) && check.stdout.contains("FAIL"), "{check:?}");
     refused(&login, &["permission denied", "grant"]);
 
-    execute(&database, &grants);
-    execute(&database, &format!("GRANT {} TO login_{database}", roles[1]));
+    site.sql(&grants);
+    site.sql(&format!("GRANT {} TO login_{database}", roles[1]));
     login.ok(&["check"]);
     let relay = login.leading_relay();
-    let id = execute(&database, "SELECT postbox.publish('order', '1', 'order.placed', '{}')")[0][0].clone().unwrap();
+    let id = site.value("SELECT postbox.publish('order', '1', 'order.placed', '{}')");
     relay.stdout.wait_for(&id);
     relay.stop();
 
     // The writer's role is enough for `postbox publish`.
-    execute(&database, &format!("REVOKE {1} FROM login_{database}; GRANT {0} TO login_{database}", roles[0], roles[1]));
+    site.sql(&format!("REVOKE {1} FROM login_{database}; GRANT {0} TO login_{database}", roles[0], roles[1]));
     let id = login.ok(&["publish", "order", "1", "order.paid", "{}"]).stdout;
-    assert_eq!(folder.json(&["trace", id.trim(), "--json"])[0]["state"], "pending");
+    assert_eq!(site.folder.json(&["trace", id.trim(), "--json"])[0]["state"], "pending");
 }
 
 #[test]
 fn check_reports_a_read_only_database() {
-    let (folder, database) = migrated();
-    execute(&database, &format!("ALTER DATABASE {database} SET default_transaction_read_only = on"));
-    let check = folder.run(&["check"]);
+    let site = Site::migrated(Server::Postgres);
+    site.sql(&format!("ALTER DATABASE {} SET default_transaction_read_only = on", site.database));
+    let check = site.folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("default_transaction_read_only"), "{check:?}");
 }
 
 /// A writer may set any `created_at`. Holding such an event must not keep the relay from settling others.
 #[test]
 fn dead_events_with_extreme_timestamps_block_nothing() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     // No route matches the type `bad`, so such an event is dead without a send attempt.
     let config = "[stream.main]\nsink = \"stdout\"\nroutes = [{ event_type = \"good\", topic = \"t\" }]\n";
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    let relay = folder.leading_relay();
+    site.write_config(config);
+    let relay = site.folder.leading_relay();
 
     // The first two are the limits of PostgreSQL's documented range.
     for time in ["294276-12-31 23:59:59.999999+00", "4713-01-01 BC", "2026-01-01"] {
@@ -265,22 +266,23 @@ fn dead_events_with_extreme_timestamps_block_nothing() {
              VALUES ('a', '1', 'bad', '{time}')
              RETURNING event_id"
         );
-        let bad = execute(&database, &bad)[0][0].clone().unwrap();
+        let bad = site.value(&bad);
         let line = relay.stderr.wait_for(&bad);
         assert!(line.contains("an event is dead") && line.contains("attempts=0"), "{line}");
 
-        let good = folder.ok(&["publish", "a", "1", "good", "{}"]).stdout;
+        let good = site.folder.ok(&["publish", "a", "1", "good", "{}"]).stdout;
         relay.stdout.wait_for(good.trim());
-        until("both are settled", || folder.json(&["status", "--json"])[0]["pending"] == 0);
-        assert_eq!(folder.json(&["trace", &bad, "--json"])[0]["state"], "dead");
+        until("both are settled", || site.folder.status()["pending"] == 0);
+        assert_eq!(site.folder.json(&["trace", &bad, "--json"])[0]["state"], "dead");
     }
     relay.stop();
 }
 
 #[test]
 fn the_relay_waits_for_an_unreachable_server() {
-    let (folder, database) = migrated();
-    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    let site = Site::migrated(Server::Postgres);
+    let database = &site.database;
+    let proxy = TcpProxy::start(site.postgres().port()).unwrap();
     proxy.set(Mode::Refuse);
     let url = format!("postgres://postgres@127.0.0.1:{}/{database}", proxy.port());
     let proxied = Folder::new().env("DATABASE_URL", &url);
@@ -291,14 +293,14 @@ fn the_relay_waits_for_an_unreachable_server() {
 
     proxy.set(Mode::Pass);
     relay.stderr.wait_for("lease acquired");
-    let id = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+    let id = site.folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(id.trim());
     relay.stop();
 }
 
 #[test]
 fn a_clean_stop_hands_over_at_once() {
-    let (folder, _) = migrated();
+    let folder = Site::migrated(Server::Postgres).folder;
     let folder = folder.env(lease::VARIABLE, lease::LONG); // the lease cannot expire during the test
     let first = folder.leading_relay();
     let second = folder.relay(&[]);
@@ -318,24 +320,25 @@ fn a_clean_stop_hands_over_at_once() {
 /// The relay is suspended in the middle of reading a result. It also has no replication slot that would retain WAL.
 #[test]
 fn a_hung_relay_blocks_no_vacuum_and_retains_no_wal() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     // The loop below may kill several relays. After repeated crashes, the next one waits for the lease to expire.
-    let folder = folder.env(lease::VARIABLE, "1s");
-    let query_value = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    let site = site.env(lease::VARIABLE, "1s");
+    let query_value = |sql: &str| site.value(sql);
     // These 60 MB exceed the socket's buffers, so the server blocks in mid-query and keeps its snapshot.
     let large = "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
                  SELECT 'order', n::text, 'order.placed', to_json(repeat('x', 100000))
                  FROM generate_series(1, 600) n";
-    execute(&database, large);
+    site.sql(large);
 
     let is_server_blocked =
         || query_value("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'ClientWrite'") != "0";
     // The signal may come too late to catch the relay inside a query. The loop then tries another relay.
     let relay = loop {
-        let relay = folder.relay_unread(); // it reads until its buffer is full, and abandons the query after a second
+        // The relay reads until its buffer is full, and abandons the query after a second.
+        let relay = site.folder.relay_unread();
         until("the server waits for the relay to read", is_server_blocked);
         relay.signal("STOP");
-        execute(&database, "SELECT pg_sleep(0.2)");
+        site.sql("SELECT pg_sleep(0.2)");
         if is_server_blocked() {
             break relay;
         }
@@ -343,10 +346,10 @@ fn a_hung_relay_blocks_no_vacuum_and_retains_no_wal() {
     };
 
     // The blocked query's snapshot would keep these rows, so the table shrinks only once that query has ended.
-    execute(&database, "CREATE TABLE busy AS SELECT n FROM generate_series(1, 10000) n");
-    execute(&database, "DELETE FROM busy");
+    site.sql("CREATE TABLE busy AS SELECT n FROM generate_series(1, 10000) n");
+    site.sql("DELETE FROM busy");
     until("vacuum removes the deleted rows", || {
-        execute(&database, "VACUUM busy");
+        site.sql("VACUUM busy");
         query_value("SELECT pg_relation_size('busy')") == "0"
     });
     assert_eq!(query_value("SELECT count(*) FROM pg_replication_slots WHERE database = current_database()"), "0");

@@ -3,12 +3,12 @@
 //!
 //! The lease is the lock that lets one relay send, and its epoch increases with each acquisition. The send window is the
 //! short time after a renewal in which the holder may have sends in flight. `names` returns each printed event's
-//! aggregate id and payload, such as `a1`. `write(database, keys, from, to)` commits the events numbered `from..=to`,
+//! aggregate id and payload, such as `a1`. `write(site, keys, from, to)` commits the events numbered `from..=to`,
 //! spread over `keys` aggregates.
 
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::{Running, until};
 use crate::support::lease;
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site, extends_site};
 use crate::table::{messages, names};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres, TcpProxy};
 
@@ -23,24 +23,22 @@ enum Source {
     Wal,
 }
 
-struct Shop {
+/// A site with one of the sources.
+struct SourceSite {
+    site: Site,
     source: Source,
-    folder: Folder,
-    /// The WAL source has a server of its own.
-    server: Option<Postgres>,
-    database: String,
 }
 
-impl Shop {
+extends_site!(SourceSite);
+
+impl SourceSite {
     /// `stream` has further keys of a stream that prints.
-    fn new(source: Source, stream: &str) -> Shop {
-        let (server, (folder, database)) = match source {
+    fn new(source: Source, stream: &str) -> SourceSite {
+        let site = match source {
             Source::Wal => {
-                let server = Postgres::start_with(PgVersion::installed(), &PgOptions::default()).unwrap();
-                let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
-                (Some(server), (folder, "postgres".into()))
+                Site::on_own_server(Postgres::start_with(PgVersion::installed(), &PgOptions::default()).unwrap())
             }
-            _ => (None, fresh()),
+            _ => Site::new(Server::Postgres),
         };
 
         let keys = match source {
@@ -50,25 +48,11 @@ impl Shop {
         };
         let config =
             format!("[source]\n{keys}\n[relay]\nlease = '{}'\n[stream.main]\nsink = 'stdout'\n{stream}", lease::LONG);
-        std::fs::write(folder.file("postbox.toml"), config).unwrap();
+        site.write_config(&config);
 
-        let shop = Shop { source, folder, server, database };
-        shop.sql(TABLE);
-        shop.folder.ok(&["migrate"]);
-        shop
-    }
-
-    /// Returns the first cell.
-    fn sql(&self, sql: &str) -> String {
-        let rows = match &self.server {
-            Some(server) => server.execute(&self.database, sql).unwrap(),
-            None => execute(&self.database, sql),
-        };
-        rows.first().and_then(|row| row[0].clone()).unwrap_or_default()
-    }
-
-    fn wait_for_sql(&self, sql: &str, value: &str) {
-        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
+        site.sql(TABLE);
+        site.folder.ok(&["migrate"]);
+        SourceSite { site, source }
     }
 
     fn lease_table(&self) -> &'static str {
@@ -100,7 +84,7 @@ impl Shop {
     /// `status` must give this reason for a standby's wait, as text and in its JSON.
     #[track_caller]
     fn assert_explained(&self, is_early: bool, cause: &str) {
-        let status = &self.folder.json(&["status", "--json"])[0];
+        let status = self.folder.status();
         let text = self.folder.ok(&["status"]).stdout;
 
         assert_eq!(status["early_takeover"], is_early, "{status}");
@@ -111,7 +95,7 @@ impl Shop {
     /// Waits until a standby has tried to acquire the lease after this call began.
     fn wait_for_attempt(&self) {
         // The pattern matches a standby's queries of the lease: the first part for the outbox, and the second for a table.
-        let begin = self.sql("SELECT clock_timestamp() + interval '500 ms'");
+        let begin = self.value("SELECT clock_timestamp() + interval '500 ms'");
         let attempts = format!(
             "SELECT count(*) > 0
              FROM pg_stat_activity
@@ -135,20 +119,20 @@ fn wait_for_event(relay: &Running, number: u32) {
 }
 
 fn a_standby_and_a_restarted_relay_take_over(source: Source) {
-    let shop = Shop::new(source, "");
-    let first = shop.leader();
-    let standby = shop.folder.relay(&[]);
-    shop.publish(1, 1);
+    let site = SourceSite::new(source, "");
+    let first = site.leader();
+    let standby = site.folder.relay(&[]);
+    site.publish(1, 1);
     assert_eq!(names(&first, 1), "a1");
 
     crash(first);
-    shop.publish(2, 2);
+    site.publish(2, 2);
     wait_for_event(&standby, 2);
     standby.stderr.wait_for("the lease holder has disconnected");
 
     crash(standby);
-    let restarted = shop.folder.relay(&[]);
-    shop.publish(3, 3);
+    let restarted = site.folder.relay(&[]);
+    site.publish(3, 3);
     wait_for_event(&restarted, 3);
 }
 
@@ -169,40 +153,40 @@ fn a_killed_relay_of_the_wal_is_replaced_early() {
 
 #[test]
 fn the_shards_of_a_killed_relay_move_early() {
-    let shop = Shop::new(Source::Outbox, "shards = 4");
-    let first = shop.folder.leading_relay();
-    let _second = shop.folder.relay(&[]);
+    let site = SourceSite::new(Source::Outbox, "shards = 4");
+    let first = site.folder.leading_relay();
+    let _second = site.folder.relay(&[]);
     let owners = "SELECT count(DISTINCT owner) || ' own ' || count(owner) FROM postbox.lease";
-    shop.wait_for_sql(owners, "2 own 4");
-    shop.wait_for_windows();
+    site.wait_for_sql(owners, "2 own 4");
+    site.wait_for_windows();
 
     crash(first);
-    shop.wait_for_sql(owners, "1 own 4");
+    site.wait_for_sql(owners, "1 own 4");
 }
 
 /// The server closes the leader's connections, and the leader never learns it.
 fn a_disconnected_relay_stops_sending(source: Source) {
     const EVENTS: u32 = 300;
 
-    let shop = Shop::new(source, "rate_max = 20");
-    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    let site = SourceSite::new(source, "rate_max = 20");
+    let proxy = TcpProxy::start(site.postgres().port()).unwrap();
     let url = format!(
         "postgres://postgres@127.0.0.1:{}/{}?sslmode=disable&application_name=cut",
         proxy.port(),
-        shop.database
+        site.database
     );
 
-    shop.publish(1, EVENTS);
-    let cut_off = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
+    site.publish(1, EVENTS);
+    let cut_off = Running::new(site.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
     messages(&cut_off, 1);
 
     proxy.hang();
-    shop.sql(
+    site.sql(
         "SELECT count(pg_terminate_backend(pid))
          FROM pg_stat_activity
          WHERE datname = current_database() AND application_name = 'cut'",
     );
-    let standby = shop.folder.relay(&[]);
+    let standby = site.folder.relay(&[]);
     wait_for_event(&standby, EVENTS);
 
     // Both relays send at the same rate, so the first would have finished by now.
@@ -222,51 +206,51 @@ fn a_relay_of_a_table_that_is_cut_off_stops_sending() {
 
 /// Checks each case in which an early takeover is unsafe. `in_flight` names the lease's column for the event in flight.
 fn the_full_wait_is_kept(source: Source, in_flight: &str) {
-    let shop = Shop::new(source, "");
-    let table = shop.lease_table();
-    let leader = shop.leader();
-    let epoch = || shop.sql(&format!("SELECT epoch FROM {table}"));
+    let site = SourceSite::new(source, "");
+    let table = site.lease_table();
+    let leader = site.leader();
+    let epoch = || site.value(&format!("SELECT epoch FROM {table}"));
     let first_epoch = epoch();
     // A send window counts only if it belongs to the current epoch, and the server has not restarted since it was stored.
     let update_lease = |window_epoch: &str, server_started: &str, event: &str| {
-        shop.sql(&format!(
+        site.sql(&format!(
             "UPDATE {table} SET window_epoch = {window_epoch}, server_started = {server_started}, {in_flight} = {event}"
         ));
     };
     let this_server = "pg_postmaster_start_time()";
 
-    let healthy = &shop.folder.json(&["status", "--json"])[0];
+    let healthy = &site.folder.json(&["status", "--json"])[0];
     assert!(healthy["early_takeover"] == true && healthy["standby_waits"].is_null(), "{healthy}");
 
     leader.signal("STOP");
     if source == Source::Outbox {
-        shop.sql("DELETE FROM postbox.relay"); // otherwise the standby would not even try
+        site.sql("DELETE FROM postbox.relay"); // otherwise the standby would not even try
     }
-    let standby = shop.folder.relay(&[]);
+    let standby = site.folder.relay(&[]);
     let assert_waits = |case: &str| {
-        shop.wait_for_attempt();
+        site.wait_for_attempt();
         assert_eq!(epoch(), first_epoch, "{case}");
     };
     assert_waits("the holder is suspended, and still connected");
 
     let duration = if source == Source::Outbox { "lasts" } else { "duration" };
-    shop.sql(&format!("UPDATE {table} SET {duration} = 3 * {duration}")); // as if two thirds of it had passed
-    shop.assert_explained(true, "stopped renewing its lease, but is still connected");
+    site.sql(&format!("UPDATE {table} SET {duration} = 3 * {duration}")); // as if two thirds of it had passed
+    site.assert_explained(true, "stopped renewing its lease, but is still connected");
 
     update_lease("epoch - 1", this_server, "NULL");
     crash(leader);
     assert_waits("the holder is an older relay, which stores no window");
-    shop.assert_explained(false, "holds no advisory lock");
+    site.assert_explained(false, "holds no advisory lock");
 
     update_lease("epoch", "now() - interval '1 year'", "NULL");
     assert_waits("the server has restarted or failed over");
-    shop.assert_explained(false, "restarted or failed over");
+    site.assert_explained(false, "restarted or failed over");
 
     // After repeated crashes, a relay records each event before it sends it, to find the cause. That is poison isolation.
     // The column has the event's id and its replay number.
     update_lease("epoch", this_server, "'1/0'");
     assert_waits("a crash would be blamed on an event");
-    shop.assert_explained(false, "one event at a time");
+    site.assert_explained(false, "one event at a time");
 
     update_lease("epoch", this_server, "'0/0'"); // what poison isolation leaves behind
     standby.stderr.wait_for("lease acquired");
@@ -284,49 +268,48 @@ fn a_standby_of_a_table_waits_for_the_lease_unless_it_is_sure() {
 
 #[test]
 fn a_role_without_advisory_locks_still_relays() {
-    let shop = Shop::new(Source::Outbox, "");
-    let role = format!("relay_{}", shop.database);
-    shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{},{role}", shop.database)]).stdout);
-    shop.sql(&format!(
+    let site = SourceSite::new(Source::Outbox, "");
+    let role = format!("relay_{}", site.database);
+    site.sql(&site.folder.ok(&["migrate", "--print", "--roles", &format!("writer_{},{role}", site.database)]).stdout);
+    site.sql(&format!(
         "ALTER ROLE {role} LOGIN; REVOKE EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int) FROM PUBLIC"
     ));
 
-    let url =
-        Postgres::shared(PgVersion::installed()).url(&shop.database).replace("//postgres@", &format!("//{role}@"));
-    let relay = Running::new(shop.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
-    shop.publish(1, 1);
+    let url = site.url.replace("//postgres@", &format!("//{role}@"));
+    let relay = Running::new(site.folder.command(&["relay"]).env("DATABASE_URL", url).spawn().unwrap());
+    site.publish(1, 1);
     assert_eq!(names(&relay, 1), "a1");
     // A relay without the lock must store no window, or a standby would take it for disconnected.
-    assert_eq!(shop.sql("SELECT count(window_epoch) FROM postbox.lease"), "0");
-    shop.assert_explained(false, "pg_advisory_lock_shared");
+    assert_eq!(site.value("SELECT count(window_epoch) FROM postbox.lease"), "0");
+    site.assert_explained(false, "pg_advisory_lock_shared");
 }
 
 #[test]
 fn a_lease_without_a_takeover_column_still_relays() {
-    let shop = Shop::new(Source::Outbox, "");
-    shop.sql("ALTER TABLE postbox.lease DROP COLUMN window_until");
+    let site = SourceSite::new(Source::Outbox, "");
+    site.sql("ALTER TABLE postbox.lease DROP COLUMN window_until");
 
-    shop.publish(1, 1);
-    let relay = shop.folder.relay(&[]);
+    site.publish(1, 1);
+    let relay = site.folder.relay(&[]);
     assert_eq!(names(&relay, 1), "a1");
-    shop.assert_explained(false, "out of date");
+    site.assert_explained(false, "out of date");
 }
 
 /// A pause starts a new lease term on a new connection. The standby must not mistake that reconnection for a crash.
 #[test]
 fn pausing_a_table_beside_a_standby_counts_no_crash() {
-    let mut shop = Shop::new(Source::Table, "");
-    shop.folder = shop.folder.env(lease::VARIABLE, "6s"); // a pause takes effect at the next renewal
-    let leader = shop.leader();
-    let _standby = shop.folder.relay(&[]);
-    shop.wait_for_attempt();
+    let mut site = SourceSite::new(Source::Table, "");
+    site.folder.set_env(lease::VARIABLE, "6s"); // a pause takes effect at the next renewal
+    let leader = site.leader();
+    let _standby = site.folder.relay(&[]);
+    site.wait_for_attempt();
 
     for (command, logged) in [("pause", "stream paused"), ("resume", "stream resumed")] {
-        shop.folder.ok(&[command, "main"]);
+        site.folder.ok(&[command, "main"]);
         leader.stderr.wait_for(logged);
     }
 
-    assert_eq!(shop.sql("SELECT crashes FROM postbox.table_lease"), "0");
+    assert_eq!(site.value("SELECT crashes FROM postbox.table_lease"), "0");
 }
 
 /// The leader's sends are queued in the Kafka client when a standby takes over. The leader can then reach Kafka again.
@@ -339,33 +322,32 @@ fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     let proxied = Kafka::behind_proxy().unwrap();
     let topic = topic_name();
     direct.create_topic(&topic, 3, &[]).unwrap();
-    let (folder, database) = to_topic(&direct.bootstrap(), &topic, "", "");
-    let folder = folder.env(lease::VARIABLE, lease::LONG);
+    let site = to_topic(&direct.bootstrap(), &topic, "", "").env(lease::VARIABLE, lease::LONG);
+    let database = &site.database;
     let mut reader = Reader::new(&direct.bootstrap(), &topic);
 
-    let proxy = TcpProxy::start(Postgres::shared(PgVersion::installed()).port()).unwrap();
+    let proxy = TcpProxy::start(site.postgres().port()).unwrap();
     let url = format!("postgres://postgres@127.0.0.1:{}/{database}?sslmode=disable&application_name=cut", proxy.port());
-    let mut command = folder.command(&["relay"]);
+    let mut command = site.folder.command(&["relay"]);
     command.env("DATABASE_URL", url).env("POSTBOX__STREAM__MAIN__KAFKA__BROKERS", proxied.bootstrap());
     let leader = Running::new(command.spawn().unwrap());
-    write(&database, 1, 1, 1);
-    until("the first event is recorded", || folder.json(&["status", "--json"])[0]["pending"] == 0);
+    write(&site, 1, 1, 1);
+    until("the first event is recorded", || site.folder.status()["pending"] == 0);
 
     proxied.proxy().unwrap().set(Mode::Refuse);
-    write(&database, 1, 2, 2);
+    write(&site, 1, 2, 2);
     let address = crate::monitoring::address(&leader);
     let batches = "postbox_sent_batches_total{stream=\"main\",shard=\"0\",sink=\"kafka\"}";
     until("the second is in the client", || crate::monitoring::metrics(&address)[batches] >= 2.0);
 
     proxy.hang();
-    execute(
-        &database,
+    site.sql(
         "SELECT pg_terminate_backend(pid)
          FROM pg_stat_activity
          WHERE datname = current_database() AND application_name = 'cut'",
     );
-    let _standby = folder.relay(&[]);
-    write(&database, 1, 3, 3);
+    let _standby = site.folder.relay(&[]);
+    write(&site, 1, 3, 3);
     reader.until_in_order(3);
 
     // The leader has given up its send before the standby began, because either its send window ended or the send failed.
@@ -373,7 +355,7 @@ fn a_replaced_relay_transmits_nothing_that_it_has_queued() {
     assert!(log.contains("cancelled a send") || log.contains("sink unavailable"), "{log}");
 
     proxied.proxy().unwrap().set(Mode::Pass);
-    write(&database, 1, 4, 4);
+    write(&site, 1, 4, 4);
     reader.until_in_order(4);
     // `until_in_order` ignores duplicates. This includes them, to catch a late copy of event 2 from the old leader.
     let payloads = Vec::from_iter(reader.until(|_| true).iter().map(|arrived| arrived.payload.clone()));

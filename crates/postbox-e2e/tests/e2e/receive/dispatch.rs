@@ -5,11 +5,12 @@
 //! aggregate `a`. `deliver` publishes events, and waits until the queue has received them. `apply(n)` completes n events as
 //! a worker, and returns their names. The header `number` of `a2` is 2. `queue_lane` has a row for each queued aggregate.
 
-use super::{Server, Shop};
+use super::QueueSite;
 use crate::support::harness::until;
+use crate::support::site::{Server, on_both};
 use serde_json::{Value, json};
 
-super::on_both! {
+on_both! {
     unlisted_types_are_ignored_and_counted_once
     a_listed_type_may_contain_a_comma
     sequence_order_passes_over_unlisted_types
@@ -19,7 +20,7 @@ super::on_both! {
     an_old_lease_from_take_is_no_live_worker
 }
 
-impl Shop {
+impl QueueSite {
     /// Calls `dispatch` for the worker with this name, and returns its new leases.
     ///
     /// `held` maps the worker's current leases to the milliseconds for which their handlers have run.
@@ -27,7 +28,7 @@ impl Shop {
         let worker = postbox::to_event_id(name).unwrap();
         // The worker has a concurrency of 4, and asks for up to `max` leases of one event each.
         let rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', '{name}', 4, '{held}', {max}, 1)"));
-        if self.server == Server::MySql {
+        if self.server.is_mysql() {
             // MySQL returns rows that begin with the lease, while PostgreSQL returns one JSON array.
             return rows.into_iter().map(|mut row| row.remove(0)).collect();
         }
@@ -53,131 +54,131 @@ impl Shop {
 }
 
 fn unlisted_types_are_ignored_and_counted_once(server: Server) {
-    let shop = Shop::direct(server, "lease = '1h'\nevent_types = ['a1', 'a3']");
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1 a2 a3 A1");
-    until("the relay has recorded them", || shop.folder.json(&["status", "--json"])[0]["pending"] == 0);
+    let site = QueueSite::direct(server, "lease = '1h'\nevent_types = ['a1', 'a3']");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1 a2 a3 A1");
+    until("the relay has recorded them", || site.folder.json(&["status", "--json"])[0]["pending"] == 0);
 
-    shop.folder.ok(&["events", "replay", "--stream", "main", "--since", "1h", "--yes"]);
-    until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(4));
+    site.folder.ok(&["events", "replay", "--stream", "main", "--since", "1h", "--yes"]);
+    until("the replay is dropped", || site.status()["duplicates"].as_u64() >= Some(4));
 
     // `a2` and `A1` are ignored, because types are case-sensitive. `a1` is listed, so it waits for a worker that has a
     // handler, and does not count as a failure.
-    shop.end_next("old", "unhandled");
-    let status = shop.status();
+    site.end_next("old", "unhandled");
+    let status = site.status();
     assert_eq!([&status["ignored"], &status["unhandled"], &status["failures"]], [2, 1, 0]);
-    assert!(shop.folder.ok(&["check"]).stdout.contains("events that wait for a handler: 1"));
-    assert_eq!(shop.apply(2), "a1 a3");
+    assert!(site.folder.ok(&["check"]).stdout.contains("events that wait for a handler: 1"));
+    assert_eq!(site.apply(2), "a1 a3");
 }
 
 fn a_listed_type_may_contain_a_comma(server: Server) {
-    let mut shop = Shop::direct(server, "");
-    shop.folder = shop.folder.env("POSTBOX__RECEIVE__BILLING__EVENT_TYPES", r#"["a[1,2]", "a3"]"#);
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1 a[1,2] a3");
+    let mut site = QueueSite::direct(server, "");
+    site.folder.set_env("POSTBOX__RECEIVE__BILLING__EVENT_TYPES", r#"["a[1,2]", "a3"]"#);
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1 a[1,2] a3");
 
-    assert_eq!(shop.apply(2), "a[1,2] a3");
+    assert_eq!(site.apply(2), "a[1,2] a3");
 }
 
 fn sequence_order_passes_over_unlisted_types(server: Server) {
     let keys = "lease = '1h'\nevent_types = ['a2']\norder = 'sequence'\nfields.aggregate_seq = 'header:number'";
-    let shop = Shop::direct(server, keys);
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a2 a1");
+    let site = QueueSite::direct(server, keys);
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a2 a1");
 
     // The unlisted `a1` is queued because `a2` waits for its number. It is ignored once a worker reports it as unhandled.
-    shop.end_next("worker", "unhandled");
-    assert_eq!(shop.apply(1), "a2");
-    assert_eq!(shop.status()["ignored"], 1);
+    site.end_next("worker", "unhandled");
+    assert_eq!(site.apply(1), "a2");
+    assert_eq!(site.status()["ignored"], 1);
 }
 
 /// `handler_commit` says whether a handler may commit its transaction by itself.
 fn the_commit_policy_changes_only_when_it_is_set(server: Server) {
-    let shop = Shop::direct(server, "");
+    let site = QueueSite::direct(server, "");
 
     for (key, refuses) in
         [("", false), ("handler_commit = 'refuse'", true), ("", true), ("handler_commit = 'allow'", false)]
     {
-        shop.configure("sink = 'queue'", &format!("from = 'queue'\n{key}"));
-        shop.folder.ok(&["migrate"]);
+        site.configure("sink = 'queue'", &format!("from = 'queue'\n{key}"));
+        site.folder.ok(&["migrate"]);
 
-        let refusing = shop.sql("SELECT 1 FROM postbox.queue_consumer WHERE refuses_commit");
+        let refusing = site.sql("SELECT 1 FROM postbox.queue_consumer WHERE refuses_commit");
         assert_eq!(refusing.len(), usize::from(refuses));
     }
 }
 
 fn both_protocols_share_an_aggregate_in_order(server: Server) {
-    let shop = Shop::direct(server, "lease = '1h'\nhandler_commit = 'allow'");
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1 a2 a3");
-    assert_eq!(shop.apply(1), "a1");
+    let site = QueueSite::direct(server, "lease = '1h'\nhandler_commit = 'allow'");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1 a2 a3");
+    assert_eq!(site.apply(1), "a1");
 
     // While `dispatch` has leased `a2`, `take` must get no event of that aggregate.
-    let lease = shop.dispatch("new", &json!({}), 9).remove(0);
-    assert_eq!(shop.take(1).events, "");
+    let lease = site.dispatch("new", &json!({}), 9).remove(0);
+    assert_eq!(site.take(1).events, "");
 
-    let call = if server == Server::Postgres { "SELECT" } else { "CALL" };
-    shop.sql(&format!("BEGIN; {call} postbox.begin_lease('{lease}'); COMMIT"));
-    assert_eq!(shop.take(1).events, "", "the handler has committed, but is still running");
+    let call = if server.is_postgres() { "SELECT" } else { "CALL" };
+    site.sql(&format!("BEGIN; {call} postbox.begin_lease('{lease}'); COMMIT"));
+    assert_eq!(site.take(1).events, "", "the handler has committed, but is still running");
 
-    shop.sql(&format!("{call} postbox.finish_lease('{lease}')"));
-    assert_eq!(shop.apply(1), "a3");
+    site.sql(&format!("{call} postbox.finish_lease('{lease}')"));
+    assert_eq!(site.apply(1), "a3");
 }
 
 fn a_hung_worker_and_no_worker_look_different(server: Server) {
-    let shop = Shop::direct(server, "lease = '1h'");
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1");
-    shop.deliver("b1");
-    shop.pass_a_minute();
-    assert!(shop.folder.ok(&["status"]).stdout.contains("no worker is alive"));
+    let site = QueueSite::direct(server, "lease = '1h'");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    site.deliver("b1");
+    site.pass_a_minute();
+    assert!(site.folder.ok(&["status"]).stdout.contains("no worker is alive"));
 
-    let leases = shop.dispatch("pod-7", &json!({}), 2);
+    let leases = site.dispatch("pod-7", &json!({}), 2);
     // The worker reports that one handler has run for two minutes, and that the other has not begun.
-    shop.dispatch("pod-7", &json!({ &leases[0]: 120_000, &leases[1]: null }), 0);
-    let status = shop.status();
+    site.dispatch("pod-7", &json!({ &leases[0]: 120_000, &leases[1]: null }), 0);
+    let status = site.status();
     assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [false, true]);
 
     let [running] = &status["running"].as_array().unwrap()[..] else { panic!("{status}") };
     assert_eq!([&running["worker"], &running["event_type"]], ["pod-7", "a1"]);
     assert!(running["duration_s"].as_f64() >= Some(120.0));
 
-    let text = shop.folder.ok(&["status"]).stdout;
+    let text = site.folder.ok(&["status"]).stdout;
     // One handler is running, and the worker's concurrency is 4.
     assert!(text.contains("has been running for") && text.contains("1 of 4"), "{text}");
 
-    shop.pass_a_minute();
-    let status = shop.status();
+    site.pass_a_minute();
+    let status = site.status();
     assert_eq!([&status["lacks_worker"], &status["workers"][0]["is_alive"]], [true, false]);
 }
 
 fn an_old_lease_from_take_is_no_live_worker(server: Server) {
-    let shop = Shop::direct(server, "");
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1");
+    let site = QueueSite::direct(server, "");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
     // `next` leases the event with `take`, which registers no worker. A recent lease counts as a sign of life.
-    shop.next(1);
-    assert_eq!(shop.status()["lacks_worker"], false);
+    site.next(1);
+    assert_eq!(site.status()["lacks_worker"], false);
 
-    shop.sql(
+    site.sql(
         "UPDATE postbox.queue_lease
          SET taken_at = taken_at - INTERVAL '1' HOUR, expires_at = expires_at - INTERVAL '1' HOUR",
     );
-    assert_eq!(shop.status()["lacks_worker"], true);
+    assert_eq!(site.status()["lacks_worker"], true);
 }
 
 /// `end_lease` terminates the session that locks its lease, which must not be another worker's dispatcher.
 #[test]
 fn a_live_workers_lease_is_not_locked_by_others() {
-    let shop = Shop::direct(Server::Postgres, "lease = '1h'");
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1");
-    shop.dispatch("owner", &json!({}), 1);
-    shop.sql("UPDATE postbox.queue_lease SET expires_at = now()");
+    let site = QueueSite::direct(Server::Postgres, "lease = '1h'");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    site.dispatch("owner", &json!({}), 1);
+    site.sql("UPDATE postbox.queue_lease SET expires_at = now()");
 
-    shop.dispatch("other", &json!({}), 0);
+    site.dispatch("other", &json!({}), 0);
     // A row lock would have left its transaction's id in `xmax`.
-    assert_eq!(shop.sql("SELECT xmax FROM postbox.queue_lease"), [["0"]]);
+    assert_eq!(site.sql("SELECT xmax FROM postbox.queue_lease"), [["0"]]);
 }
 
 /// Statements cannot see dead index entries, so this counts the entries that the server has read.
@@ -185,15 +186,15 @@ fn a_live_workers_lease_is_not_locked_by_others() {
 fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {
     const DEAD_ROWS: u64 = 10_000;
 
-    let shop = Shop::direct(Server::Postgres, "");
+    let site = QueueSite::direct(Server::Postgres, "");
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let (old, connection) = runtime.block_on(tokio_postgres::connect(&shop.url, tokio_postgres::NoTls)).unwrap();
+    let (old, connection) = runtime.block_on(tokio_postgres::connect(&site.url, tokio_postgres::NoTls)).unwrap();
     runtime.spawn(connection);
     // While this transaction is open, PostgreSQL must keep the rows that are deleted below. `postbox check` names it.
     runtime.block_on(old.batch_execute("BEGIN; SELECT pg_current_xact_id()")).unwrap();
     let pid: i32 = runtime.block_on(old.query_one("SELECT pg_backend_pid()", &[])).unwrap().get(0);
 
-    shop.sql(&format!(
+    site.sql(&format!(
         "DO $$ BEGIN FOR n IN 1..{DEAD_ROWS} LOOP
            SET LOCAL synchronous_commit = off;
            INSERT INTO postbox.queue_lane (consumer, lane, head, due_at)
@@ -203,8 +204,8 @@ fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {
            COMMIT;
          END LOOP; END $$"
     ));
-    shop.sql("DELETE FROM postbox.queue_lane; DELETE FROM postbox.queue_lease");
-    assert!(shop.folder.ok(&["check"]).stdout.contains(&format!("session {pid} ")));
+    site.sql("DELETE FROM postbox.queue_lane; DELETE FROM postbox.queue_lease");
+    assert!(site.folder.ok(&["check"]).stdout.contains(&format!("session {pid} ")));
 
     // Both calls share a transaction, so they see the same time. So only the first is due to record a heartbeat.
     let call_and_count = "SELECT postbox.queue_dispatch('billing', md5('')::uuid, 'worker', 1, '{}', 1, 1);
@@ -212,7 +213,7 @@ fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {
         SELECT sum(pg_stat_get_xact_tuples_returned(oid))
         FROM pg_class
         WHERE relname LIKE 'queue_l%';";
-    let rows = shop.sql(&format!(
+    let rows = site.sql(&format!(
         "CREATE TABLE entries (n bigint); {call_and_count} {call_and_count} SELECT min(n), max(n) - min(n) FROM entries"
     ));
     let counts = Vec::from_iter(rows.last().unwrap().iter().map(|count| count.parse::<u64>().unwrap()));

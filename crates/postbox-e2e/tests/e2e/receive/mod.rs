@@ -1,11 +1,13 @@
-//! Tests of the consuming side: the queue's rules on both databases, the Rust worker, the receivers of all brokers, and the
-//! commands for operators. This file has their fixture, [`Shop`].
+//! Tests of the consuming side: the queue's rules on all servers, the Rust worker, the receivers of all brokers, and the
+//! commands for operators. This file has their fixture, [`QueueSite`].
 //!
 //! An event has a name such as `a2`, which is its type. The letter is its aggregate. A lane is one aggregate's events in
 //! the queue.
 //!
 //! A receiver moves a broker's messages into a consumer's queue table. Workers lease the events from there.
 
+#[cfg(feature = "server-tests")]
+mod autocommit;
 #[cfg(feature = "server-tests")]
 mod brokers;
 mod damage;
@@ -22,97 +24,34 @@ mod setups;
 mod worker;
 
 use crate::support::harness::{Folder, Running, until};
-use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use crate::support::site::{Server, Site, extends_site};
 use protocol::Protocol;
 use serde_json::Value;
 use std::sync::atomic::AtomicBool;
 
-/// Runs each function with a consumer's database on PostgreSQL, and with one on MariaDB.
-macro_rules! on_both {
-    ($($test:ident)*) => {
-        mod postgres {$(
-            #[test]
-            fn $test() {
-                super::$test(crate::receive::Server::Postgres);
-            }
-        )*}
-        #[cfg(feature = "server-tests")]
-        mod mysql {$(
-            #[test]
-            fn $test() {
-                super::$test(crate::receive::Server::MySql);
-            }
-        )*}
-    };
-}
-pub(crate) use on_both;
-
-#[derive(Clone, Copy, PartialEq)]
-pub(crate) enum Server {
-    Postgres,
-    MySql,
-}
-
-impl Server {
-    /// Runs SQL in a database. On MySQL, that database also stands for the schema `postbox`.
-    pub(crate) fn run(self, database: &str, sql: &str) -> Result<Vec<Vec<String>>, String> {
-        let rows = match self {
-            Server::Postgres => {
-                let cells = |row: Vec<Option<String>>| -> Vec<String> {
-                    row.into_iter().map(|cell| cell.unwrap_or("NULL".into())).collect()
-                };
-                let result = Postgres::shared(PgVersion::installed()).execute(database, sql);
-                result.map(|rows| rows.into_iter().map(cells).collect())
-            }
-            Server::MySql => {
-                let cells = |line: &str| -> Vec<String> { line.split('\t').map(Into::into).collect() };
-                let script = format!("USE {database}; {}", sql.replace("postbox.", ""));
-                MariaDb::shared().run("root", &script).map(|text| text.lines().map(cells).collect())
-            }
-        };
-        rows.map_err(|error| format!("{error:#}"))
-    }
-}
-
-/// An outbox on SQLite, and the consumer `billing` in another database.
-struct Shop {
-    folder: Folder,
-    server: Server,
-    database: String,
-    url: String,
+/// A site whose database has the queue of the consumer `billing`. The events come from an outbox on SQLite.
+struct QueueSite {
+    site: Site,
     /// The SQL routines with which the test leases events, as a worker would: `take`, `dispatch`, or both in turn.
     protocol: Protocol,
     /// Whether the latest lease came from `dispatch`. `Protocol::Mixed` then uses `take` next.
     has_dispatched_last: AtomicBool,
 }
 
-impl Shop {
-    /// A shop whose relay writes straight to the queue, without a broker. `consumer` has further keys of `[receive.billing]`.
-    fn direct(server: Server, consumer: &str) -> Shop {
-        Shop::new(server, "sink = 'queue'", &format!("from = 'queue'\n{consumer}"))
-    }
+extends_site!(QueueSite);
 
-    fn new(server: Server, stream: &str, consumer: &str) -> Shop {
-        let url = match server {
-            Server::Postgres => Postgres::shared(PgVersion::installed()).create_database(),
-            Server::MySql => MariaDb::shared().url(&MariaDb::shared().create_database()),
-        };
-        let shop = Shop {
-            folder: Folder::new(),
-            server,
-            database: url.rsplit('/').next().unwrap().into(),
-            url,
-            protocol: Protocol::Take,
-            has_dispatched_last: AtomicBool::new(false),
-        };
+impl QueueSite {
+    /// A site whose relay writes straight to the queue, without a broker. `consumer` has further keys of
+    /// `[receive.billing]`.
+    fn direct(server: Server, consumer: &str) -> QueueSite {
+        let mut site = Site::new(server);
+        // The file names both databases, so commands get no `DATABASE_URL`.
+        site.folder = Folder::new();
 
-        shop.configure(stream, consumer);
-        shop.folder.ok(&["migrate"]);
-        shop
-    }
-
-    fn schema(&self) -> &str {
-        if self.server == Server::Postgres { "postbox" } else { &self.database }
+        let site = QueueSite { site, protocol: Protocol::Take, has_dispatched_last: AtomicBool::new(false) };
+        site.configure("sink = 'queue'", &format!("from = 'queue'\n{consumer}"));
+        site.folder.ok(&["migrate"]);
+        site
     }
 
     /// Writes `postbox.toml`, with these keys of `[stream.main]` and `[receive.billing]`.
@@ -126,7 +65,7 @@ impl Shop {
             self.url,
             self.schema(),
         );
-        std::fs::write(self.folder.file("postbox.toml"), config).unwrap();
+        self.write_config(&config);
     }
 
     fn outbox_sql(&self, sql: &str) {
@@ -154,15 +93,7 @@ impl Shop {
     }
 
     fn received(&self) -> usize {
-        self.sql("SELECT received FROM postbox.queue_receiver")[0][0].parse().unwrap()
-    }
-
-    fn try_sql(&self, sql: &str) -> Result<Vec<Vec<String>>, String> {
-        self.server.run(&self.database, sql)
-    }
-
-    fn sql(&self, sql: &str) -> Vec<Vec<String>> {
-        self.try_sql(sql).unwrap()
+        self.value("SELECT received FROM postbox.queue_receiver").parse().unwrap()
     }
 
     /// The consumer's entry in `postbox status --json`.

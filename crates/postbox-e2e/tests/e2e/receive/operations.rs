@@ -1,20 +1,20 @@
 //! Tests how consumers appear in commands, metrics, the dashboard and notifications, and which configuration and
 //! privileges they need.
 //!
-//! `Shop::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a2` names an event of the
-//! aggregate `a`. The test acts as the worker: `take(n)` leases up to n events, and `apply(n)` completes n and returns
+//! `QueueSite::direct` has no broker: its relay writes to the queue table of the consumer `billing`. `a2` names an event of
+//! the aggregate `a`. The test acts as the worker: `take(n)` leases up to n events, and `apply(n)` completes n and returns
 //! their names. `deliver` publishes events and waits until they are in the queue. `end_next(worker, outcome)` leases the
 //! next event and ends its lease with that outcome. With `lease = '1h'`, no lease expires during a test.
 
-use super::{Server, Shop};
+use super::QueueSite;
 use crate::dashboard::{assert_documented, browser, tokens};
 use crate::monitoring::{address, get, metrics, not_ready};
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site, on_both};
 use serde_json::{Value, json};
 use std::sync::{Arc, Mutex};
 
-super::on_both! {
+on_both! {
     trace_shows_one_timeline
     a_paused_consumer_receives_but_applies_nothing
 }
@@ -33,65 +33,65 @@ fn timeline_steps(trace: &str) -> String {
 }
 
 fn trace_shows_one_timeline(server: Server) {
-    let shop = Shop::direct(server, "lease = '1h'");
+    let site = QueueSite::direct(server, "lease = '1h'");
     let id =
-        shop.folder.ok(&["publish", "order", "42", "order.placed", r#"{"sum": 1}"#, "--header", "tenant=7"]).stdout;
-    let steps = || timeline_steps(&shop.folder.ok(&["trace", id.trim()]).stdout);
+        site.folder.ok(&["publish", "order", "42", "order.placed", r#"{"sum": 1}"#, "--header", "tenant=7"]).stdout;
+    let steps = || timeline_steps(&site.folder.ok(&["trace", id.trim()]).stdout);
 
-    let _relay = shop.folder.leading_relay();
+    let _relay = site.folder.leading_relay();
     until("the event is received", || steps() == "written, published, received, no time: pending");
 
     let search = ["events", "list", "--consumer", "billing", "--header", "tenant=7", "--since", "1h", "--json"];
-    let found = shop.folder.json(&search);
+    let found = site.folder.json(&search);
     assert_eq!(found[0]["event_id"], id.trim());
 
-    shop.apply(1);
+    site.apply(1);
     assert_eq!(steps(), "written, published, received, applied");
 
     // The next `take` removes the completed event from the queue, which must not change its timeline.
-    shop.take(1);
+    site.take(1);
     assert_eq!(steps(), "written, published, received, applied");
 
     // The first trace is that of the stream, and the second that of the consumer.
-    let traces = shop.folder.json(&["trace", id.trim(), "--json"]);
+    let traces = site.folder.json(&["trace", id.trim(), "--json"]);
     assert!(traces[1]["applied_at"].as_str() >= traces[1]["received_at"].as_str(), "{traces}");
-    assert!(shop.status()["last_applied_s"].is_number());
+    assert!(site.status()["last_applied_s"].is_number());
 }
 
 fn a_paused_consumer_receives_but_applies_nothing(server: Server) {
-    let shop = Shop::direct(server, "lease = '1h'");
+    let site = QueueSite::direct(server, "lease = '1h'");
     // Without a name, the command cannot choose between the stream and the consumer, and lists both.
-    shop.folder.run(&["pause"]).failed_with(2, &["main, billing"]);
-    shop.folder.ok(&["pause", "billing", "--why", "a release"]);
+    site.folder.run(&["pause"]).failed_with(2, &["main, billing"]);
+    site.folder.ok(&["pause", "billing", "--why", "a release"]);
 
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver("a1");
-    assert_eq!(shop.take(1).events, "");
-    assert!(shop.folder.ok(&["status"]).stdout.contains("(a release); hint: run `postbox resume billing`"));
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    assert_eq!(site.take(1).events, "");
+    assert!(site.folder.ok(&["status"]).stdout.contains("(a release); hint: run `postbox resume billing`"));
 
-    shop.folder.ok(&["resume", "billing"]);
-    assert_eq!(shop.apply(1), "a1");
+    site.folder.ok(&["resume", "billing"]);
+    assert_eq!(site.apply(1), "a1");
 }
 
 #[test]
 fn metrics_and_the_dashboard_show_a_dead_event() {
-    let shop = Shop::direct(Server::Postgres, "lease = '1h'\nretry.attempts_max = 1");
-    let relay = shop.folder.relay(&[]);
-    shop.deliver("a1 a2");
-    shop.fail(shop.take(1), "no such customer");
+    let site = QueueSite::direct(Server::Postgres, "lease = '1h'\nretry.attempts_max = 1");
+    let relay = site.folder.relay(&[]);
+    site.deliver("a1 a2");
+    site.fail(site.take(1), "no such customer");
     // The next `take` records the failure: `a1` has used its only attempt and is dead, and `a2` waits behind it.
-    shop.take(1);
+    site.take(1);
     relay.stop();
 
     // A new relay polls the status soon after it starts, so the test need not wait for a whole interval.
-    let relay = shop.folder.relay(&[]);
+    let relay = site.folder.relay(&[]);
     let value = |name: &str| {
         metrics(&address(&relay)).get(&format!("postbox_consumer_{name}{{consumer=\"billing\"}}")).copied()
     };
     until("the monitor has polled", || value("dead_events") == Some(1.0));
     assert_eq!([value("waiting_events"), value("received_events_total")], [Some(1.0), Some(2.0)]);
 
-    let dashboard = shop.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let dashboard = site.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
     let line = dashboard.stderr.wait_for("dashboard: http://");
     let host = line.split('/').nth(2).unwrap();
     let api = |path: &str| {
@@ -110,23 +110,23 @@ fn metrics_and_the_dashboard_show_a_dead_event() {
 
 #[test]
 fn a_consumers_page_in_chromium_full_tier() {
-    let shop =
-        Shop::direct(Server::Postgres, &format!("lease = '1h'\n[dashboard]\nlisten = '127.0.0.1:0'\n{}", tokens()));
-    let relay = shop.folder.leading_relay();
+    let keys = format!("lease = '1h'\n[dashboard]\nlisten = '127.0.0.1:0'\n{}", tokens());
+    let site = QueueSite::direct(Server::Postgres, &keys);
+    let relay = site.folder.leading_relay();
     for dead in ["a1", "b1"] {
-        shop.deliver(dead);
+        site.deliver(dead);
         // The worker's name is HTML, which the page must escape.
-        shop.end_next(browser::MARKUP, "dead");
+        site.end_next(browser::MARKUP, "dead");
     }
 
     // The dashboard groups dead events by their error, so this makes two groups.
-    shop.sql("UPDATE postbox.queue SET error = 'another bug' WHERE event_type = 'b1'");
+    site.sql("UPDATE postbox.queue SET error = 'another bug' WHERE event_type = 'b1'");
 
-    shop.deliver("c1");
+    site.deliver("c1");
     // The worker takes one lease, and then reports that its handler has been running for two minutes.
-    let lease = shop.dispatch(browser::MARKUP, &json!({}), 1).remove(0);
-    shop.dispatch(browser::MARKUP, &json!({ lease: 120_000 }), 0);
-    shop.sql("UPDATE postbox.queue_worker SET seen_at = now() + interval '1 hour'"); // stands in for further heartbeats
+    let lease = site.dispatch(browser::MARKUP, &json!({}), 1).remove(0);
+    site.dispatch(browser::MARKUP, &json!({ lease: 120_000 }), 0);
+    site.sql("UPDATE postbox.queue_worker SET seen_at = now() + interval '1 hour'"); // stands in for further heartbeats
 
     browser::run(&mut browser::tests_of("consumer", &relay));
 }
@@ -149,87 +149,82 @@ fn dead_events_and_a_missing_worker_alert_pagerduty_full_tier() {
     };
 
     let notify = format!("[notify]\npagerduty_url = '{url}'\npagerduty_key = 'key'\nlag_max = '1s'");
-    let shop = Shop::direct(Server::Postgres, &format!("lease = '1h'\n{notify}"));
-    let _relay = shop.folder.leading_relay();
-    shop.deliver("a1 b1");
+    let site = QueueSite::direct(Server::Postgres, &format!("lease = '1h'\n{notify}"));
+    let _relay = site.folder.leading_relay();
+    site.deliver("a1 b1");
     // `a1` dies. A minute later, `b1` exceeds `lag_max` and the worker counts as missing.
-    shop.end_next("worker", "dead");
-    shop.pass_a_minute();
+    site.end_next("worker", "dead");
+    site.pass_a_minute();
     until("three incidents are open", || latest_actions_are("trigger"));
 
-    shop.apply(1);
-    shop.events("discard", &["--state", "dead"]);
+    site.apply(1);
+    site.events("discard", &["--state", "dead"]);
     until("all are resolved", || latest_actions_are("resolve"));
 }
 
 #[test]
 fn a_topic_without_a_consumer_is_held_full_tier() {
-    let shop = Shop::direct(Server::Postgres, "topics = ['invoice.*']");
-    let relay = shop.folder.relay(&[]);
+    let site = QueueSite::direct(Server::Postgres, "topics = ['invoice.*']");
+    let relay = site.folder.relay(&[]);
 
-    shop.publish("a1 b1");
+    site.publish("a1 b1");
 
     not_ready(&relay, "destination", &["no consumer receives the topic"]);
-    assert_eq!(shop.received(), 0);
+    assert_eq!(site.received(), 0);
 }
 
 #[test]
 fn two_consumers_share_postgres_with_least_privileges() {
-    let (folder, database) = fresh();
+    let site = Site::new(Server::Postgres);
     let config = "stream.main.sink = 'queue'\n\
                   receive.billing.from = 'queue'\n\
                   receive.audit = { from = 'queue', topics = 'user' }";
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
-    execute(&database, &folder.ok(&["migrate", "--print"]).stdout);
-    assert!(folder.ok(&["migrate"]).stderr.contains("nothing to do"));
+    site.write_config(config);
+    site.sql(&site.folder.ok(&["migrate", "--print"]).stdout);
+    assert!(site.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
 
     let role = postbox_testkit::unique_name("worker");
-    execute(&database, &folder.ok(&["migrate", "queue", "--print", "--roles", &role]).stdout);
+    site.sql(&site.folder.ok(&["migrate", "queue", "--print", "--roles", &role]).stdout);
 
-    let _relay = folder.relay(&[]);
+    let _relay = site.folder.relay(&[]);
     for aggregate in ["order", "user"] {
-        folder.ok(&["publish", aggregate, "1", "changed", "{}"]);
+        site.folder.ok(&["publish", aggregate, "1", "changed", "{}"]);
     }
     // The status lists the stream, `audit` and then `billing`, which gets both events.
-    until("both have arrived", || folder.json(&["status", "--json"])[2]["pending"] == 2);
+    until("both have arrived", || site.folder.json(&["status", "--json"])[2]["pending"] == 2);
 
-    let take = |consumer: &str| {
-        execute(&database, &format!("SET ROLE {role}; SELECT lease FROM postbox.take('{consumer}', 9)"))
-    };
+    let take = |consumer: &str| site.sql(&format!("SET ROLE {role}; SELECT lease FROM postbox.take('{consumer}', 9)"));
     assert_eq!(take("billing").len(), 2);
-    let lease = take("audit").remove(0).remove(0).unwrap();
-    execute(&database, &format!("SET ROLE {role}; SELECT postbox.complete('{lease}')"));
+    let lease = take("audit").remove(0).remove(0);
+    site.sql(&format!("SET ROLE {role}; SELECT postbox.complete('{lease}')"));
     assert!(take("audit").is_empty());
 
     // The role must also be able to run the function behind `dispatch`. The lease's id only serves as a worker's UUID here.
-    execute(
-        &database,
-        &format!("SET ROLE {role}; SELECT postbox.queue_dispatch('audit', '{lease}', 'a', 1, '{{}}', 1, 1)"),
-    );
-    folder.ok(&["check"]);
+    site.sql(&format!("SET ROLE {role}; SELECT postbox.queue_dispatch('audit', '{lease}', 'a', 1, '{{}}', 1, 1)"));
+    site.folder.ok(&["check"]);
 }
 
 #[test]
 fn a_consumers_database_needs_no_outbox() {
-    let (folder, database) = fresh();
+    let site = Site::new(Server::Postgres);
     let port = postbox_testkit::services::free_port().unwrap();
     let config =
         format!("[receive.billing]\nfrom = 'Redis'\ntopics = 'order'\nredis.url = 'redis://:hunter2@127.0.0.1:{port}'");
-    std::fs::write(folder.file("postbox.toml"), config).unwrap();
+    site.write_config(&config);
 
-    let receiver = folder.start(&["receive"]);
+    let receiver = site.folder.start(&["receive"]);
     not_ready(&receiver, "database", &["the queue does not exist"]);
 
-    folder.ok(&["migrate", "queue"]);
+    site.folder.ok(&["migrate", "queue"]);
     not_ready(&receiver, "broker", &["is unavailable"]);
-    assert_eq!(execute(&database, "SELECT to_regclass('postbox.outbox')"), [[None]]);
+    assert_eq!(site.sql("SELECT to_regclass('postbox.outbox')"), [["NULL"]]);
 
-    let printed = folder.ok(&["config", "print"]).stdout;
+    let printed = site.folder.ok(&["config", "print"]).stdout;
     assert!(!printed.contains("hunter2") && !printed.contains("[stream"), "{printed}");
 
-    folder.run(&["publish", "order", "1", "placed", "{}"]).failed_with(2, &["no outbox"]);
+    site.folder.run(&["publish", "order", "1", "placed", "{}"]).failed_with(2, &["no outbox"]);
     // The exit code 3 means that the command ran and found nothing, while 2 means invalid use.
-    folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
+    site.folder.run(&["events", "retry", "--yes"]).failed_with(3, &["no matching event"]);
     receiver.stop();
 }
 

@@ -1,8 +1,9 @@
 //! Helpers with which a test acts as a worker. They call the queue's SQL routines, by either of its two protocols.
 //!
-//! A lease is a worker's exclusive right to a batch of queued events. `Shop` is the fixture with the consumer `billing`.
+//! A lease is a worker's exclusive right to a batch of queued events. `QueueSite` is the fixture with the consumer
+//! `billing`.
 
-use super::{Server, Shop};
+use super::QueueSite;
 use crate::support::harness::until;
 use serde_json::Value;
 use std::sync::atomic::Ordering::Relaxed;
@@ -27,8 +28,8 @@ pub(super) struct Lease {
     is_dispatched: bool,
 }
 
-impl Shop {
-    /// Leases up to `max` events, by the shop's protocol.
+impl QueueSite {
+    /// Leases up to `max` events, by the site's protocol.
     pub(super) fn take(&self, max: usize) -> Lease {
         let dispatches = match self.protocol {
             Protocol::Take => false,
@@ -59,7 +60,7 @@ impl Shop {
     }
 
     pub(super) fn take_sql(&self, arguments: &str) -> String {
-        let call = if self.server == Server::Postgres { "SELECT * FROM" } else { "CALL" };
+        let call = if self.server.is_postgres() { "SELECT * FROM" } else { "CALL" };
         format!("{call} postbox.take({arguments})")
     }
 
@@ -75,7 +76,7 @@ impl Shop {
         let mut rows = self.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 1, {max})"));
 
         // PostgreSQL returns the events as one JSON array, while MySQL returns a row for each.
-        if self.server == Server::Postgres {
+        if self.server.is_postgres() {
             let events: Vec<Value> = serde_json::from_str(&rows[0][0]).unwrap();
             let row =
                 |event: &Value| ["lease", "event_id", "event_type"].map(|key| event[key].as_str().unwrap().into());
@@ -96,7 +97,7 @@ impl Shop {
 
     /// The statement that calls a routine, which is a function on PostgreSQL and a procedure on MySQL.
     pub(super) fn call_sql(&self, routine: &str, lease: &Lease) -> String {
-        let call = if self.server == Server::Postgres { "SELECT" } else { "CALL" };
+        let call = if self.server.is_postgres() { "SELECT" } else { "CALL" };
         format!("{call} postbox.{routine}('{}')", lease.id)
     }
 

@@ -6,13 +6,14 @@
 //! are in the consumer's queue table. The test acts as the worker: `take(n)` leases up to n events, and `apply(n)`
 //! completes n and returns their names.
 
-use super::{Server, Shop};
+use super::QueueSite;
 use crate::support::harness::until;
+use crate::support::site::{Server, on_both};
 
 /// The lease is so long that it never expires during a test.
 const POLICY: &str = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";
 
-super::on_both! {
+on_both! {
     early_events_are_not_overtaken_when_sequence_order_ends
     misuse_is_refused
     an_event_that_outlasts_its_inbox_row_is_queued_once
@@ -20,72 +21,73 @@ super::on_both! {
 }
 
 fn early_events_are_not_overtaken_when_sequence_order_ends(server: Server) {
-    let shop = Shop::direct(server, "order = 'sequence'\nfields.aggregate_seq = 'header:number'");
-    let relay = shop.folder.relay(&[]);
-    shop.deliver("a3 a2");
+    let site = QueueSite::direct(server, "order = 'sequence'\nfields.aggregate_seq = 'header:number'");
+    let relay = site.folder.relay(&[]);
+    site.deliver("a3 a2");
     relay.stop();
 
     // Without sequence order, `a4` would pass the two events that wait for `a1`. So the relay refuses to store it until
     // the retry below has released them.
-    shop.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
-    shop.publish("a4");
-    let relay = shop.folder.relay(&[]);
+    site.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
+    site.publish("a4");
+    let relay = site.folder.relay(&[]);
     relay.stderr.wait_for("has early events");
 
-    shop.events("retry", &["--state", "early"]);
-    assert_eq!(shop.apply(3), "a2 a3 a4");
+    site.events("retry", &["--state", "early"]);
+    assert_eq!(site.apply(3), "a2 a3 a4");
 }
 
 fn an_event_that_outlasts_its_inbox_row_is_queued_once(server: Server) {
-    let shop = Shop::direct(server, POLICY);
-    let relay = shop.folder.relay(&[]);
-    shop.deliver("a1");
+    let site = QueueSite::direct(server, POLICY);
+    let relay = site.folder.relay(&[]);
+    site.deliver("a1");
     relay.stop();
     // Imitates an event that has waited in the queue for longer than the inbox keeps its id.
-    shop.sql("UPDATE postbox.queue SET received_at = '2020-01-01'; DELETE FROM postbox.inbox");
+    site.sql("UPDATE postbox.queue SET received_at = '2020-01-01'; DELETE FROM postbox.inbox");
 
-    shop.folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
-    let _relay = shop.folder.relay(&[]);
-    until("the replay is dropped", || shop.status()["duplicates"] == 1);
-    assert_eq!([shop.apply(1), shop.take(10).events], ["a1", ""]);
+    site.folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
+    let _relay = site.folder.relay(&[]);
+    until("the replay is dropped", || site.status()["duplicates"] == 1);
+    assert_eq!([site.apply(1), site.take(10).events], ["a1", ""]);
 }
 
 /// MySQL releases that many events in several steps.
 fn thousands_of_early_events_are_released_in_order(server: Server) {
-    let mut shop = Shop::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
+    let mut site =
+        QueueSite::direct(server, "order = 'sequence'\nlease = '1h'\nfields.aggregate_seq = 'header:number'");
     // On a busy machine, an unoptimized relay needs longer for one of these batches than the short lease lasts.
-    shop.folder = shop.folder.env(crate::support::lease::VARIABLE, crate::support::lease::LONG);
+    site.folder.set_env(crate::support::lease::VARIABLE, crate::support::lease::LONG);
 
     let numbers = |state: &str| {
-        shop.sql(&format!("SELECT aggregate_seq FROM postbox.queue WHERE state = '{state}' ORDER BY id")).concat()
+        site.sql(&format!("SELECT aggregate_seq FROM postbox.queue WHERE state = '{state}' ORDER BY id")).concat()
     };
     let later = Vec::from_iter((2..=15_000).filter(|n| *n != 10_001).map(|n| n.to_string()));
 
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver(&format!("a{}", later.join(" a")));
-    shop.deliver("a1");
+    let _relay = site.folder.relay(&[]);
+    site.deliver(&format!("a{}", later.join(" a")));
+    site.deliver("a1");
     until("those before the gap are released", || numbers("new").len() == 10_000);
 
     // The retry gives up waiting for 10,001. `new` is the table's name for pending, and the first such event is `a1`.
-    shop.events("retry", &["--state", "early"]);
+    site.events("retry", &["--state", "early"]);
     assert_eq!(numbers("new")[1..], later);
 }
 
 fn misuse_is_refused(server: Server) {
-    let shop = Shop::direct(server, POLICY);
+    let site = QueueSite::direct(server, POLICY);
     // The UPDATE stands for any earlier write. The last assertion shows that it was not committed: the lease is still 1 h.
     let in_transaction =
-        format!("BEGIN; UPDATE postbox.queue_consumer SET lease_ms = 7; {}", shop.take_sql("'billing', 1"));
+        format!("BEGIN; UPDATE postbox.queue_consumer SET lease_ms = 7; {}", site.take_sql("'billing', 1"));
 
     // PB010: `take` needs its own transaction. PB011: unknown consumer. PB012: an argument is out of range.
     for (sql, code) in [
-        (shop.take_sql("'Billing', 1"), "PB011"),
-        (shop.take_sql("'billing', 0"), "PB012"),
+        (site.take_sql("'Billing', 1"), "PB011"),
+        (site.take_sql("'billing', 0"), "PB012"),
         (in_transaction, "PB010"),
         (format!("SELECT postbox.defer('{}', -1, NULL)", uuid::Uuid::nil()), "PB012"),
     ] {
-        assert!(shop.try_sql(&sql).unwrap_err().contains(code), "{sql}");
+        assert!(site.try_sql(&sql).unwrap_err().contains(code), "{sql}");
     }
 
-    assert_eq!(shop.sql("SELECT lease_ms FROM postbox.queue_consumer"), [["3600000"]]);
+    assert_eq!(site.sql("SELECT lease_ms FROM postbox.queue_consumer"), [["3600000"]]);
 }

@@ -1,14 +1,15 @@
 //! Tests how the routines `dispatch_leases` and `fail_lease` handle what a worker reports: completed leases, running
 //! leases and failures.
 //!
-//! `Shop` is the fixture with the consumer `billing`. An event such as `a2` has that name as its type, and belongs to the
-//! aggregate `a`. `fail_lease` only marks a lease. The next dispatch sweeps it, which applies the outcome to its events.
+//! `QueueSite` is the fixture with the consumer `billing`. An event such as `a2` has that name as its type, and belongs to
+//! the aggregate `a`. `fail_lease` only marks a lease. The next dispatch sweeps it, which applies the outcome to its events.
 
 use super::protocol::Lease;
-use super::{Protocol, Server, Shop};
+use super::{Protocol, QueueSite};
+use crate::support::site::{Server, on_both};
 use serde_json::{Value, json};
 
-super::on_both! {
+on_both! {
     a_completion_frees_its_aggregate_in_the_same_call
     only_a_lease_without_its_transaction_or_its_row_is_lost
     the_kind_and_the_code_decide_the_outcome
@@ -18,17 +19,17 @@ super::on_both! {
     a_failure_names_the_servers_timeout
 }
 
-/// A shop that has queued these events, and leases them with `dispatch`.
-fn shop_with(server: Server, events: &str) -> Shop {
+/// A site that has queued these events, and leases them with `dispatch`.
+fn site_with(server: Server, events: &str) -> QueueSite {
     let policy = "lease = '1h'\nretry = { base = '1ms', attempts_max = 2 }";
-    let shop = Shop { protocol: Protocol::Dispatch, ..Shop::direct(server, policy) };
+    let site = QueueSite { protocol: Protocol::Dispatch, ..QueueSite::direct(server, policy) };
 
-    let _relay = shop.folder.relay(&[]);
-    shop.deliver(events);
-    shop
+    let _relay = site.folder.relay(&[]);
+    site.deliver(events);
+    site
 }
 
-impl Shop {
+impl QueueSite {
     /// Calls `dispatch_leases` for the worker with this name. Returns its new leases, and the routine's status object.
     /// `held` maps each lease that the worker still has to the milliseconds for which it has run.
     fn report(&self, name: &str, held: &Value, report: &Value) -> (Vec<String>, Value) {
@@ -39,7 +40,7 @@ impl Shop {
         let status = rows[0].last().unwrap().parse().unwrap();
 
         // MySQL returns the status in an extra first row. PostgreSQL returns one row, with the events as a JSON array.
-        if self.server == Server::MySql {
+        if self.server.is_mysql() {
             return (rows[1..].iter().map(|row| row[0].clone()).collect(), status);
         }
 
@@ -60,9 +61,9 @@ fn fail_sql(lease: &Lease, kind: &str, code: &str) -> String {
 }
 
 fn a_completion_frees_its_aggregate_in_the_same_call(server: Server) {
-    let shop = shop_with(server, "a1 a2 b1");
+    let site = site_with(server, "a1 a2 b1");
     let complete = |worker: &str, done: &[String]| {
-        let (leases, status) = shop.report(worker, &json!({}), &json!({ "done": done, "until_empty": true }));
+        let (leases, status) = site.report(worker, &json!({}), &json!({ "done": done, "until_empty": true }));
         assert_eq!(status["is_drained"], leases.is_empty());
         leases
     };
@@ -70,31 +71,31 @@ fn a_completion_frees_its_aggregate_in_the_same_call(server: Server) {
     // The worker leases `a1` and `b1`. Another worker cannot complete those leases.
     let first = complete("worker", &[]);
     complete("stranger", &first);
-    assert_eq!(shop.states(), "a1:pending a2:pending b1:pending");
+    assert_eq!(site.states(), "a1:pending a2:pending b1:pending");
 
     let second = complete("worker", &first);
-    assert_eq!(shop.states(), "a2:pending");
+    assert_eq!(site.states(), "a2:pending");
 
     // Reporting the first leases again is harmless.
     complete("worker", &[first, second].concat());
-    assert_eq!(shop.states(), "");
+    assert_eq!(site.states(), "");
 }
 
 fn only_a_lease_without_its_transaction_or_its_row_is_lost(server: Server) {
-    let shop = shop_with(server, "a1 b1");
-    let (leases, _) = shop.report("worker", &json!({}), &json!({}));
+    let site = site_with(server, "a1 b1");
+    let (leases, _) = site.report("worker", &json!({}), &json!({}));
     let closed = uuid::Uuid::now_v7().to_string();
 
     // The first lease is lost, because it is reported with a transaction that does not exist. The second needs only its
     // row, which `closed` lacks. `lease_ms` is the hour less the 900 ms by which the stored heartbeat may lag.
     let held = json!({ &leases[0]: 2_000, &leases[1]: 2_000 });
     let report = json!({ "with_transaction": [leases[0]], "without_transaction": [leases[1], closed] });
-    let (_, status) = shop.report("worker", &held, &report);
+    let (_, status) = site.report("worker", &held, &report);
     assert_eq!(status, json!({ "lost": [leases[0], closed], "is_drained": false, "lease_ms": 3_599_100 }));
 }
 
 fn the_kind_and_the_code_decide_the_outcome(server: Server) {
-    let shop = shop_with(server, "a1 b1 c1 d1 e1 f1 g1 h1 i1 j1");
+    let site = site_with(server, "a1 b1 c1 d1 e1 f1 g1 h1 i1 j1");
 
     // The code overrides the kind: PB014 says that the handler ended its transaction, and the serialization failure 40001
     // is retried without using an attempt. Three kinds ignore the code: `not_begun` (no handler ran), `ended`, and
@@ -110,15 +111,15 @@ fn the_kind_and_the_code_decide_the_outcome(server: Server) {
         ("external", "40001", "failed"),
         ("error", "ECONNRESET", "failed"),
     ] {
-        assert_eq!(shop.fail_next(kind, code)[0], outcome, "{kind} {code}");
+        assert_eq!(site.fail_next(kind, code)[0], outcome, "{kind} {code}");
     }
 
-    let error = shop.try_sql(&fail_sql(&shop.next(1), "done", "")).unwrap_err();
+    let error = site.try_sql(&fail_sql(&site.next(1), "done", "")).unwrap_err();
     assert!(error.contains("unknown"), "{error}");
 }
 
 fn is_dead_agrees_with_the_stored_state(server: Server) {
-    let shop = shop_with(server, "a1 a2");
+    let site = site_with(server, "a1 a2");
 
     // The second attempt is the last. In a batch of two, the culprit is unknown, so nothing dies unless the handler ended
     // its transaction. `later`, `not_begun` and the first `stale` (a failed optimistic lock) use no attempt.
@@ -142,62 +143,62 @@ fn is_dead_agrees_with_the_stored_state(server: Server) {
         ("unhandled", 2, 1, r#"'["a1"]'"#, false),
         ("unhandled", 2, 1, r#"'["a2"]'"#, false),
     ] {
-        shop.sql(&format!(
+        site.sql(&format!(
             "UPDATE postbox.queue_consumer SET dead_blocks = true, event_types = {event_types};
              UPDATE postbox.queue SET state = 'new', attempts = {attempt} - 1, retry_at = NULL, last_outcome = NULL;
              UPDATE postbox.queue_lane SET due_at = '2000-01-01'"
         ));
 
-        let result = shop.sql(&fail_sql(&shop.next(batch), kind, "")).remove(0);
+        let result = site.sql(&fail_sql(&site.next(batch), kind, "")).remove(0);
         let is_dead = matches!(result[2].as_str(), "t" | "1");
 
         // A new worker's first call sweeps, and this one leases nothing.
         let worker = uuid::Uuid::now_v7();
-        shop.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 0, 1)"));
+        site.sql(&format!("CALL postbox.dispatch('billing', '{worker}', 'test', 1, '{{}}', 0, 1)"));
 
         let case = format!("{kind} in attempt {attempt}, with {batch} events and the types {event_types}");
-        assert!(shop.sql("SELECT 1 FROM postbox.queue_lease").is_empty(), "{case}");
+        assert!(site.sql("SELECT 1 FROM postbox.queue_lease").is_empty(), "{case}");
         assert_eq!(is_dead, dies, "{case}");
-        assert_eq!(shop.states().contains("a1:dead"), dies, "{case}");
+        assert_eq!(site.states().contains("a1:dead"), dies, "{case}");
     }
 }
 
 fn an_optimistic_lock_has_five_free_retries_in_each_attempt(server: Server) {
-    let shop = shop_with(server, "a1");
+    let site = site_with(server, "a1");
 
     let mut failed = Vec::new();
     for delivery in 1..=12 {
-        if shop.fail_next("stale", "")[0] == "failed" {
+        if site.fail_next("stale", "")[0] == "failed" {
             failed.push(delivery);
         }
     }
 
     // Every sixth delivery uses one of the two attempts. `take` then sweeps the last lease, and finds nothing due.
     assert_eq!(failed, [6, 12]);
-    assert_eq!([shop.take(1).events, shop.states()], ["", "a1:dead"]);
+    assert_eq!([site.take(1).events, site.states()], ["", "a1:dead"]);
 }
 
 fn a_lasting_conflict_is_reported_but_uses_no_attempt(server: Server) {
-    let shop = shop_with(server, "a1");
+    let site = site_with(server, "a1");
     // Every 50th conflict returns a note for the worker to log.
-    shop.sql("UPDATE postbox.queue SET conflicts = 49");
+    site.sql("UPDATE postbox.queue SET conflicts = 49");
 
-    assert_eq!(shop.fail_next("error", "40001")[..2], ["deferred", "the event has had 50 conflicts"]);
-    assert_eq!(shop.apply(1), "a1");
-    assert_eq!(shop.status()["failures"], 0);
+    assert_eq!(site.fail_next("error", "40001")[..2], ["deferred", "the event has had 50 conflicts"]);
+    assert_eq!(site.apply(1), "a1");
+    assert_eq!(site.status()["failures"], 0);
 }
 
 fn a_failure_names_the_servers_timeout(server: Server) {
-    let shop = shop_with(server, "a1");
-    assert!(!shop.fail_next("error", "").concat().contains("timeout"));
+    let site = site_with(server, "a1");
+    assert!(!site.fail_next("error", "").concat().contains("timeout"));
 
-    let lease = shop.next(1);
+    let lease = site.next(1);
     // PostgreSQL recognizes its timeout by the code 25P03, and MySQL by the lease's age.
-    shop.sql("UPDATE postbox.queue_lease SET taken_at = taken_at - INTERVAL '1' DAY");
-    shop.sql(&fail_sql(&lease, "error", "25P03"));
-    shop.take(1);
+    site.sql("UPDATE postbox.queue_lease SET taken_at = taken_at - INTERVAL '1' DAY");
+    site.sql(&fail_sql(&lease, "error", "25P03"));
+    site.take(1);
 
-    let setting = if server == Server::Postgres { "idle_in_transaction_session_timeout" } else { "wait_timeout" };
-    let error = shop.sql("SELECT error FROM postbox.queue").concat().concat();
+    let setting = if server.is_postgres() { "idle_in_transaction_session_timeout" } else { "wait_timeout" };
+    let error = site.sql("SELECT error FROM postbox.queue").concat().concat();
     assert!(error.starts_with("a reason; ") && error.contains(setting), "{error}");
 }

@@ -2,10 +2,11 @@
 //!
 //! The handler's effect is to append the event's number to its aggregate's row in the table `effect`.
 
-use super::{Server, Shop};
+use super::QueueSite;
 use crate::support::harness::{DEADLINE, until};
+use crate::support::site::Server;
 use postbox::worker::{HandlerError, QueuedEvent, Worker};
-use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
+use postbox_testkit::services::PgBouncer;
 use sqlx::{AssertSqlSafe, PgPool, Transaction, raw_sql};
 #[cfg(feature = "server-tests")]
 use sqlx::{MySql, MySqlPool};
@@ -23,8 +24,8 @@ const FAULT_PERIOD: u64 = 61;
 
 /// Runs workers until every event is applied. Some calls fail, defer, panic or lose their connection after their effect.
 macro_rules! apply_all {
-    ($shop:expr, $pool:expr, $database:ty, $disconnect:expr) => {{
-        let shop = &$shop;
+    ($site:expr, $pool:expr, $database:ty, $disconnect:expr) => {{
+        let site = &$site;
         let calls = AtomicU64::new(0);
         let (stop, stopped) = oneshot::channel();
 
@@ -50,11 +51,11 @@ macro_rules! apply_all {
 
         std::thread::scope(|scope| {
             scope.spawn(|| {
-                feed(shop);
+                feed(site);
                 stop.send(()).unwrap();
             });
             tokio::runtime::Runtime::new().unwrap().block_on(async {
-                let worker = Worker::new($pool.await.unwrap(), "billing").schema(shop.schema()).concurrency(4).batch(5);
+                let worker = Worker::new($pool.await.unwrap(), "billing").schema(site.schema()).concurrency(4).batch(5);
                 let stop = async { drop(stopped.await) };
                 tokio::time::timeout(DEADLINE, worker.run(stop, handler)).await.unwrap().unwrap();
             });
@@ -62,7 +63,7 @@ macro_rules! apply_all {
 
         // The MySQL helper trims its output, so the `x` protects the leading space.
         let expected = String::from_iter((1..=EVENTS_PER_AGGREGATE).map(|number| format!(" {number}")));
-        assert_eq!(shop.sql("SELECT concat('x', applied) FROM effect"), vec![[format!("x{expected}")]; AGGREGATES]);
+        assert_eq!(site.sql("SELECT concat('x', applied) FROM effect"), vec![[format!("x{expected}")]; AGGREGATES]);
     }};
 }
 
@@ -70,38 +71,37 @@ fn names() -> impl Iterator<Item = char> {
     ('a'..='z').take(AGGREGATES)
 }
 
-fn shop(server: Server) -> Shop {
-    let shop = Shop::direct(server, POLICY);
+fn site(server: Server) -> QueueSite {
+    let site = QueueSite::direct(server, POLICY);
     let rows = Vec::from_iter(names().map(|name| format!("('{name}', '')"))).join(", ");
-    shop.sql(&format!(
+    site.sql(&format!(
         "CREATE TABLE effect (name varchar(9) PRIMARY KEY, applied text); INSERT INTO effect VALUES {rows}"
     ));
-    shop
+    site
 }
 
 /// Publishes all events, and returns once the workers have emptied the queue.
-fn feed(shop: &Shop) {
-    let _relay = shop.folder.relay(&[]);
+fn feed(site: &QueueSite) {
+    let _relay = site.folder.relay(&[]);
     for number in 1..=EVENTS_PER_AGGREGATE {
-        shop.publish(&Vec::from_iter(names().map(|name| format!("{name}{number}"))).join(" "));
+        site.publish(&Vec::from_iter(names().map(|name| format!("{name}{number}"))).join(" "));
     }
 
-    until("all are applied", || shop.received() == AGGREGATES * EVENTS_PER_AGGREGATE && shop.states().is_empty());
+    until("all are applied", || site.received() == AGGREGATES * EVENTS_PER_AGGREGATE && site.states().is_empty());
 }
 
 fn on_postgres(level: &str, is_pooled: bool) {
-    let shop = shop(Server::Postgres);
-    shop.sql(&format!("ALTER DATABASE {} SET default_transaction_isolation = '{level}'", shop.database));
+    let site = site(Server::Postgres);
+    site.sql(&format!("ALTER DATABASE {} SET default_transaction_isolation = '{level}'", site.database));
 
-    let pooler =
-        is_pooled.then(|| PgBouncer::start(Postgres::shared(PgVersion::installed()).port(), "transaction").unwrap());
-    let url = pooler.as_ref().map_or(shop.url.clone(), |pooler| pooler.url(&shop.database));
-    let config = std::fs::read_to_string(shop.folder.file("postbox.toml")).unwrap();
-    std::fs::write(shop.folder.file("postbox.toml"), config.replace(&shop.url, &url)).unwrap();
+    let pooler = is_pooled.then(|| PgBouncer::start(site.postgres().port(), "transaction").unwrap());
+    let url = pooler.as_ref().map_or(site.url.clone(), |pooler| pooler.url(&site.database));
+    let config = std::fs::read_to_string(site.folder.file("postbox.toml")).unwrap();
+    site.write_config(&config.replace(&site.url, &url));
 
     // By default, sqlx sends `extra_float_digits` at startup, which PgBouncer refuses unless it is configured to ignore it.
     let options = url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
-    apply_all!(shop, PgPool::connect_with(options), sqlx::Postgres, "SELECT pg_terminate_backend(pg_backend_pid())");
+    apply_all!(site, PgPool::connect_with(options), sqlx::Postgres, "SELECT pg_terminate_backend(pg_backend_pid())");
 }
 
 #[test]
@@ -124,20 +124,20 @@ fn one_effect_on_postgres_at_repeatable_read_through_a_pooler() {
 #[test]
 fn one_effect_on_mysql() {
     for level in ["REPEATABLE READ", "SERIALIZABLE"] {
-        let shop = shop(Server::MySql);
+        let site = site(Server::MySql);
         let options = sqlx::mysql::MySqlPoolOptions::new().after_connect(move |connection, _| {
             let sql = AssertSqlSafe(format!("SET SESSION TRANSACTION ISOLATION LEVEL {level}"));
             Box::pin(async move { raw_sql(sql).execute(connection).await.map(drop) })
         });
-        apply_all!(shop, options.connect(&shop.url), MySql, "KILL connection_id()");
+        apply_all!(site, options.connect(&site.url), MySql, "KILL connection_id()");
     }
 }
 
 #[cfg(feature = "server-tests")]
 #[test]
 fn a_mistyped_consumer_ends_the_worker() {
-    let postgres = shop(Server::Postgres);
-    let mysql = shop(Server::MySql);
+    let postgres = site(Server::Postgres);
+    let mysql = site(Server::MySql);
 
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let worker = Worker::new(PgPool::connect(&postgres.url).await.unwrap(), "biling");

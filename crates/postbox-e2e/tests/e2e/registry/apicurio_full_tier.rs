@@ -4,7 +4,7 @@
 //! consumer's database.
 
 use super::{Billing, fixture, publish};
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use postbox_testkit::brokers::apicurio;
 use postbox_testkit::services::Kafka;
 use serde_json::{Value, json};
@@ -26,17 +26,17 @@ const EVENTS: [(&str, &str); 3] = [
 ];
 
 /// An outbox on SQLite, a new Kafka topic, and the registry's URL.
-struct Setup {
-    outbox: Outbox,
+struct Apicurio {
+    outbox: Site,
     topic: String,
     url: String,
 }
 
-impl Setup {
-    fn new() -> Setup {
+impl Apicurio {
+    fn new() -> Apicurio {
         let topic = crate::kafka::topic_name();
         Kafka::shared().create_topic(&topic, 1, &[]).unwrap();
-        Setup { outbox: Outbox::sqlite(), topic, url: apicurio::url().unwrap() }
+        Apicurio { outbox: Site::outbox(Server::Sqlite), topic, url: apicurio::url().unwrap() }
     }
 
     /// `registry` has the keys besides the URL.
@@ -96,11 +96,11 @@ fn assert_received_as_published(billing: &Billing) {
 
 #[test]
 fn an_independent_client_reads_what_was_published_as_json() {
-    let setup = Setup::new();
+    let setup = Apicurio::new();
     let billing = Billing::new();
     let outbox = &setup.outbox;
     let folder = &outbox.folder;
-    outbox.configure(&(setup.stream(&all_formats("topic-record")) + &setup.consumer(&billing)));
+    outbox.write_config(&(setup.stream(&all_formats("topic-record")) + &setup.consumer(&billing)));
     folder.ok(&["migrate"]);
     for (event_type, payload) in EVENTS {
         publish(outbox, "1", event_type, payload);
@@ -137,10 +137,10 @@ fn an_independent_client_reads_what_was_published_as_json() {
 
 #[test]
 fn a_receiver_decodes_what_an_independent_client_has_written() {
-    let setup = Setup::new();
+    let setup = Apicurio::new();
     let billing = Billing::new();
     setup.python("write", &json!(EVENTS).to_string());
-    setup.outbox.configure(&setup.consumer(&billing));
+    setup.outbox.write_config(&setup.consumer(&billing));
     setup.outbox.folder.ok(&["migrate"]);
 
     // The script also encodes the key `Zoë` with Avro. A binary number can look the same, so without `encoded_keys` the
@@ -150,18 +150,18 @@ fn a_receiver_decodes_what_an_independent_client_has_written() {
     billing.wait_for(3);
     receiver.stop();
 
-    setup.outbox.configure(&(setup.consumer(&billing) + "encoded_keys = true"));
+    setup.outbox.write_config(&(setup.consumer(&billing) + "encoded_keys = true"));
     setup.outbox.folder.ok(&["events", "retry", "--consumer", "billing", "--yes"]);
     let _receiver = setup.outbox.folder.start(&["receive"]);
     let sql = "SELECT DISTINCT aggregate_id FROM postbox.queue_event";
-    let keys = || crate::support::postgres::execute(billing.database(), sql);
-    crate::support::harness::until("the keys are decoded", || keys() == [[Some("Zoë".to_owned())]]);
+    let keys = || billing.site.sql(sql);
+    crate::support::harness::until("the keys are decoded", || keys() == [["Zoë"]]);
     assert_received_as_published(&billing);
 }
 
 #[test]
 fn a_version_or_a_reference_names_a_schema_of_another_team() {
-    let setup = Setup::new();
+    let setup = Apicurio::new();
     let outbox = &setup.outbox;
     let folder = &outbox.folder;
     let topic = &setup.topic;
@@ -175,7 +175,7 @@ fn a_version_or_a_reference_names_a_schema_of_another_team() {
 
     // This configuration plays the other team. It only registers the schemas, so its event types do not matter.
     let reference = format!("{{ name = 'shop.Line', subject = '{topic}-line', version = 1 }}");
-    outbox.configure(&setup.stream(&format!(
+    outbox.write_config(&setup.stream(&format!(
         "schemas = [{{ event_type = 'a', file = 'text.avsc' }}, \
          {{ event_type = 'b', file = 'line.avsc', subject = '{topic}-line' }},\n\
          {{ event_type = 'c', file = 'list.avsc', subject = '{topic}-list', references = [{reference}] }}]"
@@ -184,7 +184,7 @@ fn a_version_or_a_reference_names_a_schema_of_another_team() {
 
     // This one has no schema files, and names registered versions instead. `as_text` sends the payload as one Avro string,
     // so the double space and the trailing zero must survive.
-    outbox.configure(&setup.stream(&format!(
+    outbox.write_config(&setup.stream(&format!(
         "schemas = [{{ event_type = '*', version = 1, as_text = true }}, \
          {{ event_type = 'avro.list', subject = '{topic}-list', version = 1 }}]"
     )));

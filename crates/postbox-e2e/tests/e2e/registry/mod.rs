@@ -4,8 +4,7 @@
 mod apicurio_full_tier;
 mod scripted;
 
-use crate::support::outbox::Outbox;
-use postbox_testkit::services::{PgVersion, Postgres};
+use crate::support::site::{Server, Site};
 use std::path::{Path, PathBuf};
 
 /// The schemas, and the Python program that reads and writes with Confluent's serializers.
@@ -15,16 +14,12 @@ fn fixture(name: &str) -> PathBuf {
 
 /// A consumer's database.
 struct Billing {
-    url: String,
+    site: Site,
 }
 
 impl Billing {
     fn new() -> Billing {
-        Billing { url: Postgres::shared(PgVersion::installed()).create_database() }
-    }
-
-    fn database(&self) -> &str {
-        self.url.rsplit('/').next().unwrap()
+        Billing { site: Site::new(Server::Postgres) }
     }
 
     /// The TOML for the consumer `billing`, whose `source` names the database of its queue. `broker` has the keys that name
@@ -33,7 +28,7 @@ impl Billing {
         format!(
             "[sources.billing]\nurl = '{}'\n[receive.billing]\nsource = 'billing'\n{broker}\n\
              [receive.billing.registry]\n{registry}\n",
-            self.url
+            self.site.url
         )
     }
 
@@ -41,14 +36,14 @@ impl Billing {
     fn wait_for(&self, count: usize) -> Vec<[String; 4]> {
         let sql =
             "SELECT state, event_type, content_type, encode(payload, 'escape') FROM postbox.queue_event ORDER BY 2, id";
-        let rows = || crate::support::postgres::execute(self.database(), sql);
+        let rows = || self.site.sql(sql);
         crate::support::harness::until("the events are received", || rows().len() >= count);
 
-        rows().into_iter().map(|row| [0, 1, 2, 3].map(|column| row[column].clone().unwrap_or_default())).collect()
+        rows().into_iter().map(|row| row.try_into().unwrap()).collect()
     }
 }
 
 /// Publishes an event of the order with the id `aggregate`, and returns the event's id.
-fn publish(outbox: &Outbox, aggregate: &str, event_type: &str, payload: &str) -> String {
+fn publish(outbox: &Site, aggregate: &str, event_type: &str, payload: &str) -> String {
     outbox.folder.ok(&["publish", "order", aggregate, event_type, payload]).stdout.trim().into()
 }

@@ -5,7 +5,7 @@
 
 use super::{Billing, publish};
 use crate::monitoring::{not_ready, ready};
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use postbox_testkit::brokers::{self, Target};
 use serde_json::json;
@@ -30,8 +30,8 @@ const OUTAGE: Fault = Fault::Error { status: 503, code: 50003 };
 const SCHEMA_NOT_FOUND: Fault = Fault::Error { status: 404, code: 40403 };
 
 /// An outbox on SQLite, whose stream sends to Redis and uses the scripted registry.
-struct Setup {
-    outbox: Outbox,
+struct ScriptedRegistry {
+    outbox: Site,
     stream: Box<dyn Target>,
     /// The keys of a `registry` table.
     registry: String,
@@ -39,8 +39,8 @@ struct Setup {
     runtime: Runtime,
 }
 
-impl Setup {
-    fn new(stream_keys: &str) -> Setup {
+impl ScriptedRegistry {
+    fn new(stream_keys: &str) -> ScriptedRegistry {
         let runtime = Runtime::new().unwrap();
         let fault = Arc::<Mutex<Option<Fault>>>::default();
         let listener = runtime.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
@@ -65,9 +65,10 @@ impl Setup {
         runtime.spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
 
         let stream = runtime.block_on(brokers::target("redis")).unwrap();
-        let setup = Setup { outbox: Outbox::sqlite().with_short_lease(), stream, registry, fault, runtime };
+        let outbox = Site::outbox(Server::Sqlite).with_short_lease();
+        let setup = ScriptedRegistry { outbox, stream, registry, fault, runtime };
         std::fs::write(setup.outbox.folder.file("placed.avsc"), SCHEMA).unwrap();
-        setup.outbox.configure(&setup.configuration(stream_keys));
+        setup.outbox.write_config(&setup.configuration(stream_keys));
         setup
     }
 
@@ -103,7 +104,7 @@ fn encoded(total: u8) -> Option<Vec<u8>> {
 #[test]
 fn neither_an_outage_nor_a_missing_schema_uses_an_attempt() {
     // With this limit, the first failure that used an attempt would make the event dead.
-    let setup = Setup::new("retry.attempts_max = 1");
+    let setup = ScriptedRegistry::new("retry.attempts_max = 1");
     let outbox = &setup.outbox;
     let first = setup.publish(1);
     setup.publish(2);
@@ -126,19 +127,19 @@ fn neither_an_outage_nor_a_missing_schema_uses_an_attempt() {
 
     setup.set_fault(Some(SCHEMA_NOT_FOUND));
     // `postbox status` counts one event in `retry`. The second event waits behind it.
-    outbox.wait_for("retry", 1);
+    outbox.wait_for_status("retry", 1);
     assert!(setup.bodies().is_empty());
     assert_eq!(outbox.folder.json(&["trace", &first, "--json"])[0]["attempts"], 0);
 
     setup.set_fault(None);
-    outbox.wait_for("retry", 0);
-    outbox.wait_for("waiting", 0);
+    outbox.wait_for_status("retry", 0);
+    outbox.wait_for_status("waiting", 0);
     assert_eq!(setup.bodies(), [encoded(1), encoded(2)]);
 }
 
 #[test]
 fn an_invalid_event_is_dead_and_blocks_its_aggregate() {
-    let setup = Setup::new("dead = 'block'");
+    let setup = ScriptedRegistry::new("dead = 'block'");
     let outbox = &setup.outbox;
     let folder = &outbox.folder;
     setup.publish(1);
@@ -168,7 +169,7 @@ fn an_invalid_event_is_dead_and_blocks_its_aggregate() {
 
 #[test]
 fn a_receiver_keeps_its_batch_during_an_outage_and_decodes_again_on_request() {
-    let setup = Setup::new("");
+    let setup = ScriptedRegistry::new("");
     let billing = Billing::new();
     let folder = &setup.outbox.folder;
     let broker = format!(
@@ -177,7 +178,7 @@ fn a_receiver_keeps_its_batch_during_an_outage_and_decodes_again_on_request() {
         setup.stream.options()
     );
     let both = setup.configuration("") + &billing.configuration(&broker, &setup.registry);
-    setup.outbox.configure(&format!("source.url = 'sqlite:postbox.db'\n{both}"));
+    setup.outbox.write_config(&format!("source.url = 'sqlite:postbox.db'\n{both}"));
     folder.ok(&["migrate"]);
 
     setup.publish(21);
@@ -201,7 +202,7 @@ fn a_receiver_keeps_its_batch_during_an_outage_and_decodes_again_on_request() {
 
 #[test]
 fn mistakes_in_the_table_are_named_before_anything_runs() {
-    let setup = Setup::new("");
+    let setup = ScriptedRegistry::new("");
     let valid = setup.configuration("");
 
     // `postbox check` exits with 2 for an invalid configuration, and with 3 for a problem that it finds on connecting.
@@ -218,10 +219,10 @@ fn mistakes_in_the_table_are_named_before_anything_runs() {
             "cloudevents-binary",
         ),
     ] {
-        setup.outbox.configure(&valid.replace(from, to));
-        crate::table::check(&setup.outbox.folder, code, &[words]);
+        setup.outbox.write_config(&valid.replace(from, to));
+        setup.outbox.folder.check(code, &[words]);
     }
 
-    setup.outbox.configure(&valid);
+    setup.outbox.write_config(&valid);
     assert!(!setup.outbox.folder.ok(&["config", "print"]).stdout.contains("turnip"));
 }

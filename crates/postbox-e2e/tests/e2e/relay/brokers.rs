@@ -1,7 +1,7 @@
 //! Each broker sink through the binary: configuration, `check`, delivery, a dead event and a replay.
 
 use crate::support::harness::until;
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use postbox_testkit::brokers;
 use postbox_testkit::services::Certificates;
 
@@ -9,10 +9,10 @@ fn delivers_and_replays(sink: &str) {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let target = runtime.block_on(brokers::target(sink)).unwrap();
     // The running relay notices a replay at its next renewal.
-    let mut outbox = Outbox::sqlite().with_short_lease();
+    let mut outbox = Site::outbox(Server::Sqlite).with_short_lease();
     let topic = target.topic();
     let options = target.options();
-    outbox.configure(&format!(
+    outbox.write_config(&format!(
         "[stream.main]\nsink = {sink:?}\nroutes = [{{ topic = {topic:?} }}]\n[stream.main.{sink}]\n{options}"
     ));
     outbox.folder = target.environment().iter().fold(outbox.folder, |folder, (name, value)| folder.env(name, value));
@@ -34,8 +34,8 @@ fn delivers_and_replays(sink: &str) {
     let headers = ["--header", "tenant_id=7", "--header", "postbox_encoding=base64", "--header", "aggregate_id=other"];
     let id = folder.ok(&[&["publish", "order", "Zoë 42", "order.placed", payload][..], &headers].concat()).stdout;
     let relay = folder.leading_relay();
-    outbox.wait_for("dead", 1);
-    outbox.wait_for("pending", 0);
+    outbox.wait_for_status("dead", 1);
+    outbox.wait_for_status("pending", 0);
 
     folder.ok(&["events", "replay", id.trim(), "--yes"]);
     let received = || runtime.block_on(target.received()).unwrap();
@@ -82,8 +82,8 @@ fn the_aws_sdk_verifies_tls_and_names_missing_settings() {
     let moto = brokers::emulators::Emulator::moto_with_tls().unwrap();
     // `without` names an AWS variable to leave unset, and `trusted` is the file of certificate authorities.
     let check = |region: &str, without: &str, trusted: &std::path::Path| {
-        let mut outbox = Outbox::sqlite();
-        outbox.configure(&format!(
+        let mut outbox = Site::outbox(Server::Sqlite);
+        outbox.write_config(&format!(
             "[stream.main]\nsink = \"sqs\"\n[stream.main.sqs]\nendpoint = \"https://127.0.0.1:{}\"\n{region}",
             moto.port
         ));
@@ -111,8 +111,8 @@ fn the_aws_sdk_uses_the_proxy_of_the_environment() {
 
     let proxy = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = postbox_testkit::services::free_port().unwrap();
-    let outbox = Outbox::sqlite();
-    outbox.configure(&format!(
+    let outbox = Site::outbox(Server::Sqlite);
+    outbox.write_config(&format!(
         "[stream.main]\nsink = 'sqs'\n[stream.main.sqs]\nendpoint = 'https://127.0.0.1:{port}'\nregion = 'eu-central-1'"
     ));
     let folder =

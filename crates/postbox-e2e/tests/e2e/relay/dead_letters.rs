@@ -3,7 +3,7 @@
 //! An event is dead once it has failed permanently. Here a webhook answers 413, or no route matches the event.
 
 use crate::support::harness::{DEADLINE, Folder, until};
-use crate::support::postgres::migrated;
+use crate::support::site::{Server, Site};
 use crate::webhook::request;
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
@@ -32,7 +32,7 @@ fn receiver(answers: &'static [&'static str]) -> (u16, Receiver<(String, String)
 #[test]
 fn a_dead_letter_is_retried_after_an_outage() {
     // An outbox on PostgreSQL, and one on SQLite.
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let (live_port, _events) = receiver(&["413 Payload Too Large"]);
         let (dead_port, letters) = receiver(&["503 Service Unavailable", "204 No Content"]);
         let config = format!(
@@ -58,7 +58,7 @@ fn a_dead_letter_is_retried_after_an_outage() {
             assert_eq!(body, "{\"total\": 10}");
         }
 
-        let status = || folder.json(&["status", "--json"])[0].clone();
+        let status = || folder.status();
         // An unsent dead letter is counted under one of these two states.
         until("the dead letter is settled", || status()["replay"] == 0 && status()["retry"] == 0);
         assert_eq!(status()["dead"], 1, "the event stays dead");
@@ -71,7 +71,7 @@ fn a_dead_letter_is_retried_after_an_outage() {
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn discarding_replays_keeps_dead_letters() {
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let (live_port, _events) = receiver(&["413 Payload Too Large"]);
         // Nothing listens on port 1, so the dead letter stays unsent.
         let config = format!(
@@ -85,7 +85,7 @@ fn discarding_replays_keeps_dead_letters() {
 
         let relay = folder.leading_relay();
         let letters = || {
-            let status = folder.json(&["status", "--json"])[0].clone();
+            let status = folder.status();
             status["replay"].as_u64().unwrap() + status["retry"].as_u64().unwrap()
         };
         until("the letter waits", || letters() == 1);

@@ -6,8 +6,8 @@
 use crate::monitoring::{address, get};
 use crate::support::harness::{DEADLINE, Folder, until};
 use crate::support::lease;
-use crate::support::postgres::{execute, migrated};
-use postbox_testkit::services::{PgVersion, Postgres, free_port};
+use crate::support::site::{Server, Site};
+use postbox_testkit::services::{PgVersion, free_port};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
@@ -24,11 +24,10 @@ fn a_kill_within_a_large_transaction_loses_nothing() {
 
     for (version, write) in [(PgVersion::installed(), INSERT), (PgVersion::installed(), COPY), (PgVersion::V18, INSERT)]
     {
-        let server = Postgres::shared(version);
-        let url = server.create_database();
-        let folder = Folder::new().env("DATABASE_URL", &url).env(lease::VARIABLE, lease::LONG);
+        let site = Site::on_version(version).env(lease::VARIABLE, lease::LONG);
+        let folder = &site.folder;
         folder.ok(&["migrate"]);
-        server.execute(url.rsplit('/').next().unwrap(), write).unwrap();
+        site.sql(write);
 
         // The relay blocks when its stdout is full, so it cannot get far ahead of the lines that are read here.
         let mut lines = folder.relay_unread().read_and_kill(5_000);
@@ -114,8 +113,8 @@ fn to_hook(folder: Folder, port: u16) -> Folder {
 #[test]
 fn a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
     let hook = Hook::on(0);
-    let (folder, database) = migrated();
-    let folder = to_hook(folder, hook.port).env(lease::VARIABLE, "2s");
+    let site = Site::migrated(Server::Postgres);
+    let folder = to_hook(site.folder.clone(), hook.port).env(lease::VARIABLE, "2s");
     let relay = folder.leading_relay();
     let second = folder.relay(&[]);
     second.stderr.wait_for("standing by");
@@ -123,7 +122,7 @@ fn a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
     let id = folder.ok(&["publish", "order", "1", "order.placed", "1"]).stdout;
     assert_eq!(hook.requests.recv_timeout(DEADLINE).unwrap(), "1");
 
-    let query_value = |sql: &str| execute(&database, sql)[0][0].clone().unwrap();
+    let query_value = |sql: &str| site.value(sql);
     let before = query_value("SELECT until FROM postbox.lease");
     // After three lease durations by the database's clock, the first relay still holds the lease with the same epoch.
     let later = format!("SELECT until > '{before}'::timestamptz + interval '6 seconds' FROM postbox.lease");
@@ -144,7 +143,7 @@ fn a_send_that_outlasts_the_lease_keeps_it_and_is_sent_once() {
 #[test]
 fn dead_events_are_retried_in_order() {
     let hook = Hook::on(0);
-    let folder = migrated().0;
+    let folder = Site::migrated(Server::Postgres).folder;
     // The running relay notices a retry at its next renewal.
     let folder = to_hook(folder, hook.port).env(lease::VARIABLE, lease::SHORT);
     let relay = folder.leading_relay();
@@ -176,7 +175,7 @@ fn dead_events_are_retried_in_order() {
 fn an_unavailable_receiver_blocks_no_others() {
     let hook = Hook::on(0);
     let port = free_port().unwrap();
-    let folder = to_hook(migrated().0, hook.port);
+    let folder = to_hook(Site::migrated(Server::Postgres).folder, hook.port);
     let destination = format!("http://127.0.0.1:{port}");
     let relay = folder.leading_relay();
 
@@ -201,7 +200,7 @@ fn an_unavailable_receiver_blocks_no_others() {
 
 #[test]
 fn status_shows_the_last_error() {
-    assert_status_shows_errors(migrated().0);
+    assert_status_shows_errors(Site::migrated(Server::Postgres).folder);
     let sqlite = Folder::new();
     sqlite.ok(&["migrate"]);
     assert_status_shows_errors(sqlite);
@@ -211,7 +210,7 @@ fn assert_status_shows_errors(folder: Folder) {
     let port = free_port().unwrap();
     // The relay stores its error at a renewal. On SQLite, the killed relay's lease must also expire.
     let folder = to_hook(folder, port).env(lease::VARIABLE, "2s");
-    let status = || folder.json(&["status", "--json"])[0].clone();
+    let status = || folder.status();
     let last_error_contains = |word: &str| status()["last_error"].as_str().is_some_and(|error| error.contains(word));
 
     folder.ok(&["publish", "order", "1", "order.placed", "1"]);
@@ -246,26 +245,23 @@ fn assert_status_shows_errors(folder: Folder) {
 
 #[test]
 fn status_trace_and_check_work_while_no_relay_runs() {
-    let (folder, database) = migrated();
-    let none = folder.ok(&["status"]);
+    let site = Site::migrated(Server::Postgres);
+    let none = site.folder.ok(&["status"]);
     assert!(none.stderr.contains("no relay has run"), "{none:?}");
 
-    let relay = folder.leading_relay();
-    let first = folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
+    let relay = site.folder.leading_relay();
+    let first = site.folder.ok(&["publish", "order", "1", "order.placed", "{}"]).stdout;
     relay.stdout.wait_for(first.trim());
     relay.stop();
-    let id = folder.ok(&["publish", "order", "1", "order.paid", "{}"]).stdout;
-    execute(
-        &database,
-        "UPDATE postbox.outbox SET created_at = now() - interval '1 hour' WHERE event_type = 'order.paid'",
-    );
+    let id = site.folder.ok(&["publish", "order", "1", "order.paid", "{}"]).stdout;
+    site.sql("UPDATE postbox.outbox SET created_at = now() - interval '1 hour' WHERE event_type = 'order.paid'");
 
-    let status = folder.json(&["status", "--json"])[0].clone();
+    let status = site.folder.status();
     assert!(status["owner"].is_null() && status["pending"] == 1, "{status}");
     assert!(status["oldest_unpublished_s"].as_f64().unwrap() > 3_599.0, "{status}");
-    assert_eq!(folder.json(&["trace", first.trim(), "--json"])[0]["state"], "published");
-    assert_eq!(folder.json(&["trace", id.trim(), "--json"])[0]["state"], "pending");
-    folder.ok(&["check"]);
+    assert_eq!(site.folder.json(&["trace", first.trim(), "--json"])[0]["state"], "published");
+    assert_eq!(site.folder.json(&["trace", id.trim(), "--json"])[0]["state"], "pending");
+    site.folder.ok(&["check"]);
 }
 
 /// A library for `LD_PRELOAD` that shifts the wall clock by the seconds in the variable `SHIFT`.
@@ -296,17 +292,16 @@ time_t time(time_t *at) {
 
 #[test]
 fn clock_skew_of_an_hour_has_no_effect() {
-    let (folder, database) = migrated();
-    let path = |name: &str| folder.file(name).display().to_string();
+    let site = Site::migrated(Server::Postgres);
+    let path = |name: &str| site.folder.file(name).display().to_string();
     std::fs::write(path("shift.c"), SHIFT).unwrap();
     let mut cc = std::process::Command::new("cc");
     cc.args(["-shared", "-fPIC", "-o", &path("shift.so"), &path("shift.c")]);
     assert!(cc.status().unwrap().success());
 
     let shifted = |seconds: &str| {
-        let url = Postgres::shared(PgVersion::installed()).url(&database);
         // The test observes the renewals of this lease by the database's clock.
-        let folder = Folder::new().env("DATABASE_URL", &url).env(lease::VARIABLE, "2s");
+        let folder = Folder::new().env("DATABASE_URL", &site.url).env(lease::VARIABLE, "2s");
         folder.env("LD_PRELOAD", &path("shift.so")).env("SHIFT", seconds)
     };
     let fast = shifted("3600");
@@ -319,8 +314,8 @@ fn clock_skew_of_an_hour_has_no_effect() {
 
     // By the first relay's clock, this event would be due already.
     let later = "SELECT postbox.publish('order', '1', 'delayed', '1', available_at => now() + interval '30 minutes')";
-    execute(&database, later);
-    let now = folder.ok(&["publish", "order", "2", "order.placed", "2"]).stdout;
+    site.sql(later);
+    let now = site.folder.ok(&["publish", "order", "2", "order.placed", "2"]).stdout;
     first.stdout.wait_for(now.trim());
 
     // The latency is also measured by the database's clock. By the relay's, it would be about 3,600 s.
@@ -332,15 +327,15 @@ fn clock_skew_of_an_hour_has_no_effect() {
     until("the latency is exported", || latency() > 0.0);
     assert!(latency() < 600.0, "{} s", latency());
 
-    let status = || folder.json(&["status", "--json"])[0].clone();
+    let status = || site.folder.status();
     until("the delay is kept", || status()["delayed"] == 1);
     let left = "SELECT until - clock_timestamp() BETWEEN interval '0' AND interval '2 seconds' FROM postbox.lease";
-    until("the lease ends soon by the database's clock", || execute(&database, left)[0][0].as_deref() == Some("t"));
+    until("the lease ends soon by the database's clock", || site.sql(left)[0][0] == "t");
     assert!(!second.stderr.text().contains("lease acquired"), "the second relay is still a standby");
 
     first.signal("KILL");
     second.stderr.wait_for("lease acquired");
-    let next = folder.ok(&["publish", "order", "2", "order.paid", "3"]).stdout;
+    let next = site.folder.ok(&["publish", "order", "2", "order.paid", "3"]).stdout;
     second.stdout.wait_for(next.trim());
     assert!(status()["delayed"] == 1 && second.stdout.all().iter().all(|line| !line.contains("delayed")));
     second.stop();

@@ -4,12 +4,12 @@
 
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::migrated;
+use crate::support::site::{Server, Site};
 
 #[test]
 fn a_dead_event_halts_its_stream_until_discarded() {
     // An outbox on PostgreSQL, and one on SQLite.
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let config = "[stream.main]\ndead = \"halt\"\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
         let relay = folder.leading_relay();

@@ -6,7 +6,7 @@
 mod scripted;
 
 use crate::support::harness::{Exited, Folder, Running, until};
-use crate::support::lease;
+use crate::support::site::{Server, Site, extends_site};
 use postbox_testkit::services::{Certificates, MariaDb, PgOptions, PgVersion, Postgres};
 use postbox_testkit::unique_name;
 use scripted::Scripted;
@@ -18,21 +18,17 @@ const SECRET: &str = "hunter2";
 const COMMAND: &str = "source.password_command = ['sh', '-c', \
     'echo >> runs; cat password; cat password >&2; ! test -e broken']\nsource.password_lifetime = '1h'";
 
-enum Server {
-    Postgres(Postgres),
-    MariaDb { database: String },
-}
-
-/// A database whose user needs a password, and a folder that gets it from [`COMMAND`].
-struct Shop {
-    server: Server,
+/// A site whose user needs a password, which `postbox` gets from [`COMMAND`].
+struct PasswordSite {
+    site: Site,
     user: String,
-    folder: Folder,
 }
 
-impl Shop {
+extends_site!(PasswordSite);
+
+impl PasswordSite {
     /// The shared server trusts every user, so this starts its own. `config` has further keys.
-    fn on_postgres(config: &str) -> Shop {
+    fn on_postgres(config: &str) -> PasswordSite {
         let for_wal = vec![("wal_level".into(), "logical".into()), ("max_slot_wal_keep_size".into(), "1GB".into())];
         let options = PgOptions { extra: for_wal, ..PgOptions::default() };
         let mut server = Postgres::start_with(PgVersion::installed(), &options).unwrap();
@@ -42,39 +38,25 @@ impl Shop {
         server.execute("postgres", "CREATE ROLE relay LOGIN SUPERUSER").unwrap();
 
         let url = format!("postgres://relay@127.0.0.1:{}/postgres", server.port());
-        Shop::new(Server::Postgres(server), "relay".into(), &url, config)
+        PasswordSite::new(Site::on_own_server(server), "relay".into(), &url, config)
     }
 
-    fn on_mariadb() -> Shop {
-        let server = MariaDb::shared();
-        let database = server.create_database();
+    fn on_mariadb() -> PasswordSite {
+        let site = Site::new(Server::MySql);
         let user = unique_name("login");
-        server.run("root", &format!("CREATE USER {user}@'127.0.0.1'; GRANT ALL ON *.* TO {user}@'127.0.0.1'")).unwrap();
+        site.sql(&format!("CREATE USER {user}@'127.0.0.1'; GRANT ALL ON *.* TO {user}@'127.0.0.1'"));
 
-        let url = format!("mysql://{user}@127.0.0.1:{}/{database}", server.port());
-        let config = format!("source.schema = '{database}'");
-        Shop::new(Server::MariaDb { database }, user, &url, &config)
+        let url = site.url.replace("root@", &format!("{user}@"));
+        PasswordSite::new(site, user, &url, "")
     }
 
-    fn new(server: Server, user: String, url: &str, config: &str) -> Shop {
-        let folder = Folder::with_config(&format!("{COMMAND}\n{config}"));
+    fn new(site: Site, user: String, url: &str, config: &str) -> PasswordSite {
+        site.write_config(&format!("{COMMAND}\n{config}"));
+
         // A relay that lost its connections may have to wait for its own lease.
-        let folder = folder.env("DATABASE_URL", url).env(lease::VARIABLE, lease::SHORT);
-
-        let shop = Shop { server, user, folder };
-        shop.rotate("first");
-        shop
-    }
-
-    fn sql(&self, sql: &str) {
-        match &self.server {
-            Server::Postgres(server) => {
-                server.execute("postgres", sql).unwrap();
-            }
-            Server::MariaDb { database } => {
-                MariaDb::shared().run("root", &format!("USE {database}; {sql}")).unwrap();
-            }
-        }
+        let site = PasswordSite { site: site.env("DATABASE_URL", url).with_short_lease(), user };
+        site.rotate("first");
+        site
     }
 
     /// Changes the password for the command and on the server, and then ends the user's sessions.
@@ -84,15 +66,12 @@ impl Shop {
         let password = format!("{name} {SECRET}@/%");
         std::fs::write(self.folder.file("password"), format!("{password}\n")).unwrap();
 
-        self.sql(&match self.server {
-            Server::Postgres(_) => format!("ALTER ROLE {user} PASSWORD '{password}'"),
-            Server::MariaDb { .. } => format!("ALTER USER {user}@'127.0.0.1' IDENTIFIED BY '{password}'"),
-        });
-        match self.server {
-            Server::Postgres(_) => {
-                self.sql(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{user}'"));
-            }
-            Server::MariaDb { .. } => kill_sessions(user),
+        if self.server.is_postgres() {
+            self.sql(&format!("ALTER ROLE {user} PASSWORD '{password}'"));
+            self.sql(&format!("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = '{user}'"));
+        } else {
+            self.sql(&format!("ALTER USER {user}@'127.0.0.1' IDENTIFIED BY '{password}'"));
+            kill_sessions(user);
         }
     }
 
@@ -143,116 +122,116 @@ fn stop(mut relay: Running) {
     assert_hidden(&output);
 }
 
-fn a_relay_follows_a_rotation(shop: &Shop) {
-    shop.ok(&["migrate"]);
-    shop.ok(&["check"]);
-    assert_eq!(shop.take_runs(), 2, "once in each process");
+fn a_relay_follows_a_rotation(site: &PasswordSite) {
+    site.ok(&["migrate"]);
+    site.ok(&["check"]);
+    assert_eq!(site.take_runs(), 2, "once in each process");
 
-    let relay = shop.folder.leading_relay();
-    shop.assert_delivers(&relay, "before-rotation");
-    assert_eq!(shop.take_runs(), 1, "once for all of the relay's connections");
+    let relay = site.folder.leading_relay();
+    site.assert_delivers(&relay, "before-rotation");
+    assert_eq!(site.take_runs(), 1, "once for all of the relay's connections");
 
-    shop.rotate("second");
-    shop.assert_delivers(&relay, "after-rotation");
-    assert_eq!(shop.take_runs(), 1);
+    site.rotate("second");
+    site.assert_delivers(&relay, "after-rotation");
+    assert_eq!(site.take_runs(), 1);
     stop(relay);
 }
 
-fn a_relay_outlasts_a_failing_command(shop: &Shop) {
-    shop.ok(&["migrate"]);
-    let broken = shop.folder.file("broken");
+fn a_relay_outlasts_a_failing_command(site: &PasswordSite) {
+    site.ok(&["migrate"]);
+    let broken = site.folder.file("broken");
     std::fs::write(&broken, "").unwrap();
 
-    let status = shop.folder.run(&["status"]);
+    let status = site.folder.run(&["status"]);
     status.failed_with(1, &["password_command \"sh\" failed (exit status: 1)", "hint: run the command"]);
     assert_hidden(&status);
 
     // The failing command must count as an outage, which the relay waits out. A refused login at startup would end it.
-    let relay = shop.folder.relay(&[]);
+    let relay = site.folder.relay(&[]);
     relay.stderr.wait_until(|lines| {
         lines.iter().any(|line| line.contains("source unavailable") && line.contains("password_command"))
     });
 
     std::fs::remove_file(broken).unwrap();
-    shop.assert_delivers(&relay, "after-repair");
+    site.assert_delivers(&relay, "after-repair");
     stop(relay);
 }
 
-fn a_wrong_password_is_refused(shop: &Shop, expected: &str) {
-    std::fs::write(shop.folder.file("password"), format!("wrong {SECRET}")).unwrap();
+fn a_wrong_password_is_refused(site: &PasswordSite, expected: &str) {
+    std::fs::write(site.folder.file("password"), format!("wrong {SECRET}")).unwrap();
 
-    let migrate = shop.folder.run(&["migrate"]);
+    let migrate = site.folder.run(&["migrate"]);
     migrate.failed_with(1, &[expected, "check the user, the password"]);
     assert_hidden(&migrate);
 }
 
 #[test]
 fn postgres_follows_a_rotation() {
-    a_relay_follows_a_rotation(&Shop::on_postgres(""));
+    a_relay_follows_a_rotation(&PasswordSite::on_postgres(""));
 }
 
 #[test]
 fn mysql_follows_a_rotation() {
-    a_relay_follows_a_rotation(&Shop::on_mariadb());
+    a_relay_follows_a_rotation(&PasswordSite::on_mariadb());
 }
 
 #[test]
 fn postgres_outlasts_a_failing_command() {
-    a_relay_outlasts_a_failing_command(&Shop::on_postgres(""));
+    a_relay_outlasts_a_failing_command(&PasswordSite::on_postgres(""));
 }
 
 #[test]
 fn mysql_outlasts_a_failing_command() {
-    a_relay_outlasts_a_failing_command(&Shop::on_mariadb());
+    a_relay_outlasts_a_failing_command(&PasswordSite::on_mariadb());
 }
 
 #[test]
 fn postgres_refuses_a_wrong_password() {
-    a_wrong_password_is_refused(&Shop::on_postgres(""), "SQLSTATE 28P01");
+    a_wrong_password_is_refused(&PasswordSite::on_postgres(""), "SQLSTATE 28P01");
 }
 
 #[test]
 fn mysql_refuses_a_wrong_password() {
-    a_wrong_password_is_refused(&Shop::on_mariadb(), "error 1045");
+    a_wrong_password_is_refused(&PasswordSite::on_mariadb(), "error 1045");
 }
 
 #[test]
 fn the_wal_connection_follows_a_rotation() {
-    let shop = Shop::on_postgres("source.type = 'wal'\nsource.wal.table = 'outbox'\nstream.main.sink = 'stdout'");
-    shop.sql(
+    let site =
+        PasswordSite::on_postgres("source.type = 'wal'\nsource.wal.table = 'outbox'\nstream.main.sink = 'stdout'");
+    site.sql(
         "CREATE TABLE outbox (id uuid PRIMARY KEY DEFAULT gen_random_uuid(), aggregatetype text, aggregateid text, \
          type text, payload jsonb)",
     );
-    shop.ok(&["migrate"]);
+    site.ok(&["migrate"]);
 
-    let relay = shop.folder.leading_relay();
+    let relay = site.folder.leading_relay();
     for name in ["second", "third"] {
-        shop.sql(&format!("INSERT INTO outbox VALUES (DEFAULT, 'order', 'before-{name}', 'order.placed', '{{}}')"));
+        site.sql(&format!("INSERT INTO outbox VALUES (DEFAULT, 'order', 'before-{name}', 'order.placed', '{{}}')"));
         relay.stdout.wait_for(&format!("before-{name}"));
-        shop.rotate(name);
+        site.rotate(name);
     }
     stop(relay);
 }
 
 #[test]
 fn the_listener_and_the_queue_use_the_command() {
-    let shop = Shop::on_postgres("stream.main.sink = 'queue'\nreceive.billing.from = 'queue'");
-    let Server::Postgres(server) = &shop.server else { unreachable!() };
-    let has_rows = |query: &str| !server.execute("postgres", query).unwrap().is_empty();
+    let site = PasswordSite::on_postgres("stream.main.sink = 'queue'\nreceive.billing.from = 'queue'");
+    let has_rows = |query: &str| !site.sql(query).is_empty();
     // Without this setting, notifications are off on a server that allows prepared transactions.
-    shop.sql("ALTER DATABASE postgres SET postbox.wake = on");
-    shop.ok(&["migrate"]);
-    shop.ok(&["publish", "order", "1", "order.placed", "{}"]);
+    site.sql("ALTER DATABASE postgres SET postbox.wake = on");
+    site.ok(&["migrate"]);
+    site.ok(&["publish", "order", "1", "order.placed", "{}"]);
     // This resets the count, so that only the relay's runs remain.
-    shop.take_runs();
+    site.take_runs();
 
-    let listen_url = format!("host=127.0.0.1 port={} user=relay dbname=postgres", server.port());
-    let relay = shop.folder.command(&["relay"]).env("POSTBOX__SOURCE__LISTEN_URL", listen_url).spawn().unwrap();
+    let listen_url = format!("host=127.0.0.1 port={} user=relay dbname=postgres", site.postgres().port());
+    let relay = site.folder.command(&["relay"]).env("POSTBOX__SOURCE__LISTEN_URL", listen_url).spawn().unwrap();
     let relay = Running::new(relay);
     until("it listens", || has_rows("SELECT 1 FROM pg_stat_activity WHERE application_name = 'postbox listener'"));
     until("the event is queued", || has_rows("SELECT 1 FROM postbox.queue"));
 
-    assert_eq!(shop.take_runs(), 1);
+    assert_eq!(site.take_runs(), 1);
     stop(relay);
 }
 

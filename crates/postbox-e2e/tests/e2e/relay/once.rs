@@ -3,7 +3,7 @@
 //! The command delivers what is due, and exits: with 0, or with 3 if it leaves pending or dead events.
 
 use crate::support::harness::{Exited, Folder, until};
-use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::site::{Server, Site, on_both_databases};
 
 on_both_databases!(delivers_due_events_and_reports_the_rest a_paused_stream_keeps_its_events);
 
@@ -19,16 +19,16 @@ pub(crate) fn once(folder: &Folder, code: i32, printed: usize) -> Exited {
     exited
 }
 
-fn delivers_due_events_and_reports_the_rest(outbox: &Outbox) {
+fn delivers_due_events_and_reports_the_rest(outbox: &Site) {
     let folder = &outbox.folder;
-    outbox.configure(PRINTS_ORDERS);
+    outbox.write_config(PRINTS_ORDERS);
     outbox.sql(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
          WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 20000)
          SELECT 'order', CAST(i % 7 AS text), 'order.placed' FROM n",
     );
     // The year 2200, for PostgreSQL or in SQLite's milliseconds.
-    let later = if outbox.database.is_some() { "'2200-01-01'" } else { "7258118400000" };
+    let later = if outbox.server.is_postgres() { "'2200-01-01'" } else { "7258118400000" };
     outbox.sql(&format!(
         "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at)
          VALUES ('order', 'x', 'order.due', {later})"
@@ -44,15 +44,15 @@ fn delivers_due_events_and_reports_the_rest(outbox: &Outbox) {
     assert!(once(folder, 3, 0).stderr.contains("left: 1 dead"));
     assert!(folder.ok(&IGNORE_OLD_DEAD).stderr.contains("left: 1 dead"));
 
-    outbox.configure("[stream.main]\nsink = 'stdout'");
+    outbox.write_config("[stream.main]\nsink = 'stdout'");
     folder.ok(&["events", "retry", &unroutable, "--yes"]);
     once(folder, 0, 1);
     folder.ok(&["events", "replay", &unroutable, "--yes"]);
     once(folder, 0, 1);
 }
 
-fn a_paused_stream_keeps_its_events(outbox: &Outbox) {
-    outbox.configure(PRINTS_ORDERS);
+fn a_paused_stream_keeps_its_events(outbox: &Site) {
+    outbox.write_config(PRINTS_ORDERS);
     // The first run creates the stream, so that it can be paused.
     once(&outbox.folder, 0, 0);
 
@@ -63,9 +63,9 @@ fn a_paused_stream_keeps_its_events(outbox: &Outbox) {
 
 #[test]
 fn an_outage_ends_the_run_and_loses_nothing() {
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let port = postbox_testkit::services::free_port().unwrap();
-    outbox.configure(&format!(
+    outbox.write_config(&format!(
         "[stream.main]\nsink = 'webhook'\n\
          webhook = {{ url = 'http://127.0.0.1:{port}', allow_private = true, secret = 'whsec_{}' }}",
         "a".repeat(32)
@@ -74,15 +74,15 @@ fn an_outage_ends_the_run_and_loses_nothing() {
     outbox.publish("order.placed");
     outbox.folder.run(&["relay", "--once", "--timeout", "2s"]).failed_with(3, &["undelivered events"]);
 
-    outbox.configure(PRINTS_ORDERS);
+    outbox.write_config(PRINTS_ORDERS);
     until("the event is due again", || outbox.folder.run(&["relay", "--once"]).stdout.contains("order.placed"));
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn a_run_ends_although_a_writer_continues() {
-    let outbox = Outbox::postgres();
-    outbox.configure(PRINTS_ORDERS);
+    let outbox = Site::outbox(Server::Postgres);
+    outbox.write_config(PRINTS_ORDERS);
 
     let mut run = outbox.folder.start(&["relay", "--once"]);
     until("the run ends", || {

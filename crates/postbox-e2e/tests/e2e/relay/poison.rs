@@ -2,7 +2,7 @@
 //! The tests simulate the crash by killing the relay whenever the receiver gets that event.
 
 use crate::support::harness::{DEADLINE, Folder, until};
-use crate::support::postgres::{execute, migrated};
+use crate::support::site::{Server, Site};
 use crate::webhook::request;
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -45,30 +45,19 @@ fn receiver(poisoned: Sender<()>) -> (u16, Received) {
 
 const EVENTS: usize = 200;
 
-/// Writes half of the events, numbered from `from`. Without a `database`, they go to SQLite.
-fn write(folder: &Folder, database: Option<&str>, from: usize) {
-    let columns = "(aggregate_type, aggregate_id, event_type, payload)";
+/// Writes half of the events, numbered from `from`.
+fn write(site: &Site, from: usize) {
     let to = from + EVENTS / 2 - 1;
-    match database {
-        Some(database) => {
-            execute(
-                database,
-                &format!(
-                    "INSERT INTO postbox.outbox {columns}
-                     SELECT 'order', n::text, 'order.placed', n::text::json
-                     FROM generate_series({from}, {to}) n"
-                ),
-            );
-        }
-        None => {
-            let file = rusqlite::Connection::open(folder.file("postbox.db")).unwrap();
-            let all = format!("WITH RECURSIVE n (i) AS (SELECT {from} UNION ALL SELECT i + 1 FROM n WHERE i < {to})");
-            file.execute_batch(&format!(
-                "INSERT INTO postbox_outbox {columns} {all} SELECT 'order', i, 'order.placed', i FROM n"
-            ))
-            .unwrap();
-        }
-    }
+    let rows = if site.server.is_postgres() {
+        format!("SELECT 'order', n::text, 'order.placed', n::text::json FROM generate_series({from}, {to}) n")
+    } else {
+        format!(
+            "WITH RECURSIVE n (i) AS (SELECT {from} UNION ALL SELECT i + 1 FROM n WHERE i < {to})
+             SELECT 'order', i, 'order.placed', i FROM n"
+        )
+    };
+
+    site.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) {rows}"));
 }
 
 /// Starts and kills relays until the poison event is dead. Returns the number of crashes.
@@ -100,7 +89,8 @@ fn crash_until_dead(folder: &Folder, poisoned: &Receiver<()>, poison: &str) -> u
 }
 
 /// The stream `audit` crashes with the same process, but none of its events may be blamed.
-fn assert_poison_is_isolated(folder: &Folder, database: Option<&str>) {
+fn assert_poison_is_isolated(site: &Site) {
+    let folder = &site.folder;
     let (poison_sender, poisoned) = channel();
     let (port, received) = receiver(poison_sender);
     let stream = |name: &str, routes: &str| {
@@ -120,9 +110,9 @@ fn assert_poison_is_isolated(folder: &Folder, database: Option<&str>) {
     std::fs::write(folder.file("postbox.toml"), config.concat()).unwrap();
     folder.ok(&["migrate"]);
 
-    write(folder, database, 1);
+    write(site, 1);
     let poison = folder.ok(&["publish", "order", "p", "order.poison", "\"poison\""]).stdout.trim().to_owned();
-    write(folder, database, 1 + EVENTS / 2);
+    write(site, 1 + EVENTS / 2);
 
     // After two crashes the relay claims small batches, and after three it sends single events. The event is dead once it
     // has been the only one in flight during three more.
@@ -144,12 +134,11 @@ fn assert_poison_is_isolated(folder: &Folder, database: Option<&str>) {
 
 #[test]
 fn a_poison_event_is_isolated_on_sqlite_full_tier() {
-    assert_poison_is_isolated(&Folder::new(), None);
+    assert_poison_is_isolated(&Site::new(Server::Sqlite));
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn a_poison_event_is_isolated_on_postgresql_full_tier() {
-    let (folder, database) = migrated();
-    assert_poison_is_isolated(&folder, Some(&database));
+    assert_poison_is_isolated(&Site::migrated(Server::Postgres));
 }

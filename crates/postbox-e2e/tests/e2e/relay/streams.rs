@@ -5,8 +5,8 @@
 
 use crate::monitoring::{address, get, not_ready, ready, reasons};
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::{execute, migrated};
-use postbox_testkit::services::{Mode, PgVersion, Postgres, TcpProxy};
+use crate::support::site::{Server, Site};
+use postbox_testkit::services::{Mode, TcpProxy};
 use std::net::{Ipv4Addr, TcpListener};
 
 const TWO_STREAMS: &str = "[stream.main]\nsink = \"stdout\"\n[stream.audit]\nsink = \"stdout\"\n";
@@ -19,7 +19,7 @@ const WEBHOOK: &str = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\
 #[test]
 fn a_relay_without_a_sink_yields_to_one_with_a_sink() {
     // An outbox on PostgreSQL, and one on SQLite.
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let printing = folder.leading_relay();
         std::fs::write(folder.file("postbox.toml"), WEBHOOK).unwrap();
         let service = folder.leading_relay();
@@ -31,7 +31,7 @@ fn a_relay_without_a_sink_yields_to_one_with_a_sink() {
 /// A relay that someone starts with only `DATABASE_URL` would print the events that the real sink should get.
 #[test]
 fn a_relay_without_a_sink_refuses_a_stream_that_had_one() {
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let file = folder.file("postbox.toml");
         folder.leading_relay().stop();
         // Each round runs a relay without a configuration, and then one with it. The second round's first relay shows that
@@ -50,7 +50,7 @@ fn a_relay_without_a_sink_refuses_a_stream_that_had_one() {
 /// The stream `audit` is refused, because its configured shard count differs from the stored one until the reshard.
 #[test]
 fn a_refused_stream_is_isolated_and_recovers() {
-    let (folder, _) = migrated();
+    let folder = Site::migrated(Server::Postgres).folder;
     std::fs::write(folder.file("postbox.toml"), TWO_STREAMS).unwrap();
     let relay = folder.leading_relay();
     ready(&relay); // each has one shard now
@@ -80,7 +80,7 @@ fn a_refused_stream_is_isolated_and_recovers() {
 fn an_unavailable_destination_stalls_only_its_stream() {
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let port = silent.local_addr().unwrap().port();
-    for folder in [migrated().0, Folder::new()] {
+    for folder in [Site::migrated(Server::Postgres).folder, Folder::new()] {
         let config = format!(
             "[relay]\ndrain_timeout = \"1s\"\n[stream.main]\nsink = \"stdout\"\n[stream.hook]\nsink = \"webhook\"\n\
              [stream.hook.webhook]\n\
@@ -109,28 +109,29 @@ fn an_unavailable_destination_stalls_only_its_stream() {
 /// This happens if nobody has run `postbox migrate`. Exiting makes the error visible to whoever started the relay.
 #[test]
 fn the_relay_exits_if_all_streams_are_refused_at_startup() {
-    let (folder, database) = migrated();
-    std::fs::write(folder.file("postbox.toml"), TWO_STREAMS).unwrap();
-    execute(&database, "DROP SCHEMA postbox CASCADE");
-    folder.run_relay(&[]).failed_with(1, &["postbox: schema", "postbox migrate"]);
+    let site = Site::migrated(Server::Postgres);
+    site.write_config(TWO_STREAMS);
+    site.sql("DROP SCHEMA postbox CASCADE");
+    site.folder.run_relay(&[]).failed_with(1, &["postbox: schema", "postbox migrate"]);
 }
 
-/// Configures a SQLite source and a PostgreSQL source, each with one stream. Returns the folder, the PostgreSQL database's
-/// name, and the proxy in front of that database.
-fn two_databases() -> (Folder, String, TcpProxy) {
-    let server = Postgres::shared(PgVersion::installed());
-    let database = server.create_database().rsplit('/').next().unwrap().to_owned();
-    let proxy = TcpProxy::start(server.port()).unwrap();
+/// Configures a SQLite source and a PostgreSQL source, each with one stream. Returns the site of the PostgreSQL source, and
+/// the proxy in front of its database.
+fn two_databases() -> (Site, TcpProxy) {
+    let mut site = Site::new(Server::Postgres);
+    let proxy = TcpProxy::start(site.postgres().port()).unwrap();
 
     let config = "[source]\nurl = \"sqlite:shop.db\"\n[sources.billing]\nretention = \"30d\"\n\
                   [stream.main]\nsink = \"stdout\"\n[stream.invoices]\nsource = \"billing\"\nsink = \"stdout\"\n";
-    let url = format!("postgres://postgres:s3cret@127.0.0.1:{}/{database}", proxy.port());
-    (Folder::with_config(config).env("POSTBOX__SOURCES__BILLING__URL", &url), database, proxy)
+    let url = format!("postgres://postgres:s3cret@127.0.0.1:{}/{}", proxy.port(), site.database);
+    site.folder = Folder::with_config(config).env("POSTBOX__SOURCES__BILLING__URL", &url);
+    (site, proxy)
 }
 
 #[test]
 fn a_database_outage_stalls_only_its_streams_full_tier() {
-    let (folder, database, proxy) = two_databases();
+    let (site, proxy) = two_databases();
+    let folder = &site.folder;
     // `failed_with(0, ..)` asserts that the command succeeds, and prints these words.
     folder.run(&["migrate", "--source", "billing"]).failed_with(0, &["source billing: created the outbox tables"]);
 
@@ -155,7 +156,7 @@ fn a_database_outage_stalls_only_its_streams_full_tier() {
     assert!(status.stdout.contains("main") && !status.stdout.contains("invoices"), "{}", status.stdout);
 
     let sql = "SELECT postbox.publish('invoice', '2', 'invoice.sent', '2')";
-    let pending = execute(&database, sql)[0][0].clone().unwrap();
+    let pending = site.value(sql);
     proxy.set(Mode::Pass);
     relay.stdout.wait_for(&pending);
     ready(&relay);
@@ -175,10 +176,11 @@ fn a_database_outage_stalls_only_its_streams_full_tier() {
 
 #[test]
 fn commands_find_the_database_of_a_stream_and_of_an_event() {
-    let (folder, database, _proxy) = two_databases();
+    let (site, _proxy) = two_databases();
+    let folder = &site.folder;
     let routes = "routes = [{ event_type = \"invoice.sent\", topic = \"t\" }]\n"; // of the last stream
     let config = std::fs::read_to_string(folder.file("postbox.toml")).unwrap();
-    std::fs::write(folder.file("postbox.toml"), format!("{config}{routes}")).unwrap();
+    site.write_config(&format!("{config}{routes}"));
     folder.ok(&["migrate"]);
     let relay = folder.relay(&[]);
     ready(&relay);
@@ -220,7 +222,7 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     assert!(printed.contains("[sources.billing]") && !printed.contains("s3cret"), "{printed}");
 
     // This lease simulates a stream that has moved to the other database. It must be retired in the old one.
-    execute(&database, "INSERT INTO postbox.lease (stream, shard) VALUES ('main', 0)");
+    site.sql("INSERT INTO postbox.lease (stream, shard) VALUES ('main', 0)");
     let check = folder.run(&["check"]);
     assert!(check.code == Some(3) && check.stdout.contains("postbox retire main"), "{check:?}");
     folder.ok(&["retire", "main", "--yes"]);
@@ -232,25 +234,19 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
 /// The event is 10 days old, and the default retention is 7. It dies in `main` because no route matches its type.
 #[test]
 fn status_and_metrics_name_the_stream_that_blocks_retention() {
-    let old =
-        "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, created_at) VALUES ('a', '1', 'lost', ";
-    let (postgres, database) = migrated();
-    let sqlite = Folder::new();
-    sqlite.ok(&["migrate"]);
-    let file = rusqlite::Connection::open(sqlite.file("postbox.db")).unwrap();
-    let in_sqlite = |sql: &str| file.execute_batch(&sql.replace("NOW", "unixepoch() * 1000 - 10 * 86400000")).unwrap();
-    let in_postgres = |sql: &str| {
-        let sql = sql.replace("postbox_", "postbox.").replace("NOW", "now() - interval '10 days'");
-        execute(&database, &sql);
-    };
+    let postgres = Site::migrated(Server::Postgres);
+    let sqlite = Site::migrated(Server::Sqlite);
     // A lease row makes the stream `old` exist, although no relay runs it.
-    in_sqlite("INSERT INTO postbox_lease (stream, epoch, lasts) VALUES ('old', 1, 0)");
-    in_postgres("INSERT INTO postbox_lease (stream, shard) VALUES ('old', 0)");
+    sqlite.sql("INSERT INTO postbox.lease (stream, epoch, lasts) VALUES ('old', 1, 0)");
+    postgres.sql("INSERT INTO postbox.lease (stream, shard) VALUES ('old', 0)");
 
-    for (folder, run) in [(&sqlite, &in_sqlite as &dyn Fn(&str)), (&postgres, &in_postgres)] {
-        let config = "[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n";
-        std::fs::write(folder.file("postbox.toml"), config).unwrap();
-        run(&format!("{old}NOW)"));
+    for (site, time) in [(sqlite, "unixepoch() * 1000 - 10 * 86400000"), (postgres, "now() - interval '10 days'")] {
+        let folder = &site.folder;
+        site.write_config("[stream.main]\nroutes = [{ event_type = \"order.*\", topic = \"t\" }]\n");
+        site.sql(&format!(
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
+             VALUES ('a', '1', 'lost', {time})"
+        ));
         let relay = folder.leading_relay();
         let days = |stream: &str| {
             let status = folder.json(&["status", "--json"]);

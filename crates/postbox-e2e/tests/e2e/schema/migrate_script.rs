@@ -1,7 +1,7 @@
 //! `postbox migrate --print`: its dialects, its form for migration tools, its grants, and the schema versions after 1.
 
 use crate::support::harness::Folder;
-use crate::support::postgres::{execute, fresh, migrated};
+use crate::support::site::{Server, Site};
 use crate::upgrade::install_version_1;
 
 const ALL_PARTS: [&str; 5] = ["migrate", "outbox", "inbox", "requests", "audit"];
@@ -11,8 +11,8 @@ fn script(folder: &Folder, args: &[&str]) -> String {
 }
 
 /// The first column of the last row.
-fn value(database: &str, sql: &str) -> String {
-    execute(database, sql).pop().unwrap().remove(0).unwrap()
+fn last_value(site: &Site, sql: &str) -> String {
+    site.sql(sql).pop().unwrap().remove(0)
 }
 
 #[test]
@@ -49,22 +49,24 @@ fn the_dialect_is_stated_and_can_be_chosen() {
 
 #[test]
 fn postgres_scripts_leave_the_tools_transaction_alone() {
-    let (folder, database) = fresh();
+    let site = Site::new(Server::Postgres);
+    let database = &site.database;
     let roles = format!("writer_{database},relay_{database}");
-    let sql = script(&folder, &["--no-transaction"]) + &script(&folder, &["--no-transaction", "--roles", &roles]);
+    let sql =
+        script(&site.folder, &["--no-transaction"]) + &script(&site.folder, &["--no-transaction", "--roles", &roles]);
     let state = format!(
         "SELECT concat_ws(
            ' ', current_setting('lock_timeout'), to_regclass('postbox.outbox'), to_regrole('writer_{database}') IS NULL)"
     );
 
     // The rollback undoes everything: the lock timeout is 0, `concat_ws` skips the missing outbox, and there is no role.
-    assert_eq!(value(&database, &format!("BEGIN; {sql} ROLLBACK; {state}")), "0 t");
+    assert_eq!(last_value(&site, &format!("BEGIN; {sql} ROLLBACK; {state}")), "0 t");
 
     // The scripts create the outbox and the role, and leave the tool's own lock timeout in force.
     let in_transaction = format!("BEGIN; SET LOCAL lock_timeout = '7s'; {sql} {state}; COMMIT");
-    assert_eq!(value(&database, &in_transaction), "7s postbox.outbox f");
+    assert_eq!(last_value(&site, &in_transaction), "7s postbox.outbox f");
 
-    assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("nothing to do").count(), 4);
+    assert_eq!(site.folder.ok(&ALL_PARTS).stderr.matches("nothing to do").count(), 4);
 }
 
 #[test]
@@ -84,10 +86,11 @@ fn sqlite_scripts_leave_the_tools_transaction_alone() {
 /// The server is hardened, so the writer has only what the script grants.
 #[test]
 fn the_writer_role_can_insert_with_returning() {
-    let (folder, database) = fresh();
-    execute(&database, "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC");
-    folder.ok(&ALL_PARTS);
-    execute(&database, &script(&folder, &["--roles", &format!("writer_{database},relay_{database}")]));
+    let site = Site::new(Server::Postgres);
+    let database = &site.database;
+    site.sql("ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC");
+    site.folder.ok(&ALL_PARTS);
+    site.sql(&script(&site.folder, &["--roles", &format!("writer_{database},relay_{database}")]));
 
     // Only the first column is compared: the first id or sequence number, or `t` for a newly accepted event.
     for (sql, expected) in [
@@ -103,70 +106,64 @@ fn the_writer_role_can_insert_with_returning() {
             "t",
         ),
     ] {
-        assert_eq!(value(&database, &format!("SET ROLE writer_{database}; {sql}")), expected);
+        assert_eq!(last_value(&site, &format!("SET ROLE writer_{database}; {sql}")), expected);
     }
 }
 
 #[test]
 fn check_names_the_parts_that_are_outdated() {
-    let (folder, database) = fresh();
-    install_version_1(&database);
+    let site = Site::new(Server::Postgres);
+    install_version_1(&site.database);
 
-    let report = folder.ok(&["check"]).stdout;
+    let report = site.folder.ok(&["check"]).stdout;
     assert!(ALL_PARTS[1..].iter().all(|part| report.contains(&format!("postbox migrate {part}"))), "{report}");
 
-    assert_eq!(folder.ok(&ALL_PARTS).stderr.matches("from version 1").count(), 4);
-    folder.ok(&["migrate", "queue"]);
-    assert!(!folder.ok(&["check"]).stdout.contains("postbox migrate"));
+    assert_eq!(site.folder.ok(&ALL_PARTS).stderr.matches("from version 1").count(), 4);
+    site.folder.ok(&["migrate", "queue"]);
+    assert!(!site.folder.ok(&["check"]).stdout.contains("postbox migrate"));
 }
 
 #[test]
 fn repair_recreates_each_overload_in_its_newest_form() {
-    let (folder, database) = migrated();
+    let site = Site::migrated(Server::Postgres);
     // The current schema has other comments and white space than the migrations.
     let functions = r"SELECT string_agg(
           regexp_replace(pg_get_functiondef(oid), '--[^\n]*|\s', '', 'g'), '' ORDER BY oid::regprocedure::text)
         FROM pg_proc
         WHERE pronamespace = 'postbox'::regnamespace";
-    let before = value(&database, functions);
+    let before = last_value(&site, functions);
 
     for (object, name) in [
         ("FUNCTION postbox.next_seq(text, text)", "function next_seq"),
         // Overloads of `publish` have parameters of this domain, so they are dropped with it.
         ("DOMAIN postbox.outbox_text", "function publish"),
     ] {
-        execute(&database, &format!("DROP {object} CASCADE"));
-        folder.run(&["migrate"]).failed_with(1, &[name, "postbox repair"]);
+        site.sql(&format!("DROP {object} CASCADE"));
+        site.folder.run(&["migrate"]).failed_with(1, &[name, "postbox repair"]);
 
-        folder.ok(&["repair", "--yes"]);
-        assert_eq!(value(&database, functions), before);
+        site.folder.ok(&["repair", "--yes"]);
+        assert_eq!(last_value(&site, functions), before);
     }
 }
 
 mod mysql {
-    use crate::support::harness::Folder;
+    use crate::support::site::{Server, Site};
     use postbox_testkit::services::MariaDb;
-
-    fn fresh() -> (Folder, String) {
-        let database = MariaDb::shared().create_database();
-        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
-        (folder.env("POSTBOX__SOURCE__SCHEMA", &database), database)
-    }
 
     #[test]
     fn an_upgrade_of_the_outbox_includes_the_side_tables() {
         let server = MariaDb::shared();
-        let (folder, database) = fresh();
+        let site = Site::new(Server::MySql);
         // `--from` names the installed version, and 0 means that nothing is installed.
-        let from = |version| folder.ok(&["migrate", "--print", "--from", version]).stdout;
-        assert_eq!(from("0"), folder.ok(&["migrate", "--print"]).stdout);
+        let from = |version| site.folder.ok(&["migrate", "--print", "--from", version]).stdout;
+        assert_eq!(from("0"), site.folder.ok(&["migrate", "--print"]).stdout);
         server.run("root", &from("1")).expect_err("the outbox is not installed");
 
         // Installs version 1 of the outbox part, without the side tables, in which the relay keeps its state.
-        server.run("root", &postbox::schema::MYSQL[2].steps[0].mysql(&database)).unwrap();
+        server.run("root", &postbox::schema::MYSQL[2].steps[0].mysql(&site.database)).unwrap();
         for _side_tables_exist in [false, true] {
             server.run("root", &from("1")).unwrap();
-            folder.ok(&["check"]);
+            site.folder.ok(&["check"]);
         }
     }
 
@@ -174,11 +171,12 @@ mod mysql {
     #[test]
     fn the_writer_can_read_generated_values() {
         let server = MariaDb::shared();
-        let (folder, database) = fresh();
-        folder.ok(&["migrate"]);
+        let site = Site::new(Server::MySql);
+        let database = &site.database;
+        site.folder.ok(&["migrate"]);
 
         let [writer, relay] = ["w", "r"].map(|prefix| format!("{prefix}_{database}"));
-        let grants = folder.ok(&["migrate", "--print", "--roles", &format!("{writer},{relay}")]).stdout;
+        let grants = site.folder.ok(&["migrate", "--print", "--roles", &format!("{writer},{relay}")]).stdout;
         server.run("root", &format!("CREATE USER {writer}, {relay}; {grants}")).unwrap();
 
         let insert = format!(

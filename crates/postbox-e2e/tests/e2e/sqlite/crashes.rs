@@ -1,7 +1,7 @@
 //! Kills a relay from SQLite to a webhook in the middle of its sends. It needs no server, so it runs on every machine.
 
 use crate::support::harness::{DEADLINE, until};
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use axum::routing::post;
 use std::sync::mpsc;
 use tokio::sync::oneshot;
@@ -33,7 +33,7 @@ fn receiver(runtime: &tokio::runtime::Runtime, requests: mpsc::Sender<Request>) 
 #[test]
 fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
-    let outbox = Outbox::sqlite().with_short_lease(); // each relay waits for the lease of the killed one
+    let outbox = Site::outbox(Server::Sqlite).with_short_lease(); // each relay waits for the lease of the killed one
     let total = (KILLS + 1) * EVENTS_PER_RELAY;
     let rows = (0..total).map(|number| format!("('order', '{}', 'order.moved', '{number}')", number % AGGREGATES));
     outbox.sql(&format!(
@@ -47,7 +47,7 @@ fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
         // Each relay has its own receiver, so a request that was open at a kill counts only if it is sent again.
         let (sender, requests) = mpsc::channel();
         let url = receiver(&runtime, sender);
-        outbox.configure(&format!(
+        outbox.write_config(&format!(
             "[stream.main]\nsink = 'webhook'\nwebhook = {{ url = '{url}', allow_private = true, sign = false }}"
         ));
         let relay = outbox.folder.relay(&[]);
@@ -70,7 +70,7 @@ fn a_killed_relay_from_sqlite_to_a_webhook_loses_and_reorders_nothing() {
                 for duplicate in requests.try_iter() {
                     let _ = duplicate.accept.send(());
                 }
-                outbox.folder.json(&["status", "--json"])[0]["pending"] == 0
+                outbox.folder.status()["pending"] == 0
             });
             relay.stop();
         }

@@ -1,5 +1,7 @@
 //! Runs the `postbox` binary in a temporary folder with a clean environment, and waits for its output.
 
+use serde_json::Value;
+use std::collections::HashSet;
 use std::ffi::{OsStr, OsString};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::path::{Path, PathBuf};
@@ -18,7 +20,8 @@ pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 /// What [`Running::wait`] returns after SIGKILL, which is signal 9.
 const KILLED: i32 = 128 + 9;
 
-/// A folder with a configuration, in which `postbox` runs.
+/// A folder with a configuration, in which `postbox` runs. A clone has the same files, and an environment of its own.
+#[derive(Clone)]
 pub(crate) struct Folder {
     folder: Arc<TempDir>,
     environment: Vec<(String, OsString)>,
@@ -36,8 +39,12 @@ impl Folder {
     }
 
     pub(crate) fn env(mut self, name: &str, value: &(impl AsRef<OsStr> + ?Sized)) -> Folder {
-        self.environment.push((name.into(), value.as_ref().into()));
+        self.set_env(name, value);
         self
+    }
+
+    pub(crate) fn set_env(&mut self, name: &str, value: &(impl AsRef<OsStr> + ?Sized)) {
+        self.environment.push((name.into(), value.as_ref().into()));
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -83,8 +90,21 @@ impl Folder {
     }
 
     /// Like `ok`, and parses stdout as JSON.
-    pub(crate) fn json(&self, args: &[&str]) -> serde_json::Value {
+    pub(crate) fn json(&self, args: &[&str]) -> Value {
         serde_json::from_str(&self.ok(args).stdout).unwrap()
+    }
+
+    /// The first stream's entry in `postbox status --json`.
+    pub(crate) fn status(&self) -> Value {
+        self.json(&["status", "--json"])[0].clone()
+    }
+
+    /// Asserts that `postbox check` ends with `code`, and prints all of these words. Returns its output.
+    pub(crate) fn check(&self, code: i32, words: &[&str]) -> String {
+        let check = self.run(&["check"]);
+        let output = format!("{}{}", check.stdout, check.stderr);
+        assert!(check.code == Some(code) && words.iter().all(|word| output.contains(word)), "{words:?}: {output}");
+        output
     }
 
     /// Starts `postbox relay`, and does not wait for it.
@@ -100,7 +120,7 @@ impl Folder {
     /// Starts a command from [`Folder::command`], and keeps the folder for as long as it runs.
     pub(crate) fn spawn(&self, command: &mut Command) -> Running {
         let mut running = Running::new(command.spawn().unwrap());
-        running.folder = Some(Folder { folder: self.folder.clone(), environment: self.environment.clone() });
+        running.folder = Some(self.clone());
         running
     }
 
@@ -406,4 +426,26 @@ pub(crate) fn eventually(mut condition: impl FnMut() -> bool) -> bool {
         // the CPU to the others.
         std::thread::park_timeout((8 * polled.elapsed()).clamp(Duration::from_millis(20), Duration::from_secs(1)));
     }
+}
+
+/// Starts a relay, and asserts that it exits with 1 and prints all of `words` on stderr.
+pub(crate) fn refused(folder: &Folder, words: &[&str]) {
+    let mut relay = folder.relay(&[]);
+    assert_eq!(relay.wait(), 1, "{}", relay.stderr.text());
+
+    let stderr = relay.stderr.text();
+    for word in words {
+        assert!(stderr.contains(word), "no {word:?} in: {stderr}");
+    }
+}
+
+/// Waits for `count` different events on a relay's stdout, and returns their payloads in the order of first delivery.
+pub(crate) fn payloads(stdout: &Lines, count: usize) -> Vec<Value> {
+    let first_deliveries = |lines: &[String]| {
+        let mut seen = HashSet::new();
+        Vec::from_iter(lines.iter().filter(|line| seen.insert(*line)).cloned())
+    };
+
+    let lines = stdout.wait_until(|lines| lines.len() >= count && first_deliveries(lines).len() >= count);
+    first_deliveries(&lines).iter().map(|line| line.parse::<Value>().unwrap()["payload"].take()).collect()
 }

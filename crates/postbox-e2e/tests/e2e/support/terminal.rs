@@ -1,35 +1,36 @@
 //! A reader's terminal: an empty folder and an empty database `shop`, in which the manual's commands run as printed.
 
-use crate::support::harness::{Folder, POSTBOX, Running};
-use crate::support::postgres::{execute, fresh};
+use crate::support::harness::{POSTBOX, Running};
+use crate::support::site::{Server, Site, extends_site};
 use crate::support::toolchains;
-use postbox_testkit::services::{PgVersion, Postgres};
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
 
 pub(crate) const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
 pub(crate) struct Terminal {
-    pub(crate) folder: Folder,
-    /// Stands for `shop`. The role with the same name owns it, and is no superuser.
-    pub(crate) database: String,
+    /// Its database stands for `shop`. The role with the same name owns the database, and is no superuser.
+    site: Site,
     /// The folder with the package files, which the variable `PACKAGES` names.
     packages: PathBuf,
 }
 
+extends_site!(Terminal);
+
 impl Terminal {
     pub(crate) fn new(packages: Option<PathBuf>) -> Terminal {
-        let (folder, database) = fresh();
+        let site = Site::new(Server::Postgres);
+        let database = &site.database;
         let create_owner =
             format!("CREATE ROLE {database} LOGIN CREATEDB; ALTER DATABASE {database} OWNER TO {database}");
-        execute(&database, &create_owner);
+        site.sql(&create_owner);
 
         // The binary under test is an installed one if TEST_RELAY names it.
         let binary = std::env::var_os("TEST_RELAY").map_or(POSTBOX.into(), PathBuf::from);
-        std::fs::create_dir(folder.file(".bin")).unwrap();
-        std::os::unix::fs::symlink(binary.canonicalize().unwrap(), folder.file(".bin/postbox")).unwrap();
+        std::fs::create_dir(site.folder.file(".bin")).unwrap();
+        std::os::unix::fs::symlink(binary.canonicalize().unwrap(), site.folder.file(".bin/postbox")).unwrap();
 
-        Terminal { folder, database, packages: packages.unwrap_or_default() }
+        Terminal { site, packages: packages.unwrap_or_default() }
     }
 
     /// Runs commands to their end, and returns everything that they printed.
@@ -51,16 +52,10 @@ impl Terminal {
         std::fs::write(self.folder.file(name), text).unwrap();
     }
 
-    /// Runs SQL as a superuser. NULL becomes an empty text.
-    pub(crate) fn sql(&self, sql: &str) -> Vec<Vec<String>> {
-        let rows = execute(&self.database, sql).into_iter();
-        rows.map(|row| row.into_iter().map(Option::unwrap_or_default).collect()).collect()
-    }
-
     /// Package managers need this machine's environment. Only the page's addresses are replaced.
     fn shell(&self, commands: &str) -> Command {
         let database = &self.database;
-        let port = Postgres::shared(PgVersion::installed()).port();
+        let port = self.postgres().port();
         let commands = commands
             .replace("shop@localhost/tutorial", "shop@localhost/shop")
             .replace("shop@localhost/shop", &format!("{database}@127.0.0.1:{port}/{database}"))

@@ -4,7 +4,7 @@
 //! is one that crashes the relay. `a13` names a row with the aggregate `a` and the payload 13. `install` takes further TOML
 //! keys for the source and for the stream.
 
-use super::Shop;
+use super::TableSite;
 use crate::commands::on_call;
 use crate::support::harness::DEADLINE;
 use crate::webhook::request;
@@ -64,12 +64,12 @@ pub(crate) fn webhook_keys(url: &str) -> String {
     format!("sink = 'webhook'\nwebhook = {webhook}\n")
 }
 
-fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
+fn failures_are_written_back_and_end_in_a_dead_letter(site: &TableSite) {
     let (stream, requests) = receiver("dead_topic = 'URL/dead'\nretry = { base = '10ms' }");
-    shop.install("", &stream);
-    shop.insert("b1 a13 a2");
+    site.install("", &stream);
+    site.insert("b1 a13 a2");
 
-    let relay = shop.folder.leading_relay();
+    let relay = site.folder.leading_relay();
     // The five requests are `b1`, two attempts of `a13`, its dead letter, and `a2`.
     let mut received = Vec::from_iter((0..5).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
     let dead_letter = received.iter().position(|(head, _)| head.starts_with("post /dead")).unwrap();
@@ -80,44 +80,44 @@ fn failures_are_written_back_and_end_in_a_dead_letter(shop: &Shop) {
     let bodies_of_a = received.iter().map(|(_, body)| body).filter(|body| *body != "1");
     assert_eq!(Vec::from_iter(bodies_of_a), ["13", "13", "2"]);
 
-    shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
-    let attempts = shop.sql("SELECT attempt_count FROM outbox WHERE published_at IS NULL AND last_error LIKE '%413%'");
+    site.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
+    let attempts = site.sql("SELECT attempt_count FROM outbox WHERE published_at IS NULL AND last_error LIKE '%413%'");
     assert!(attempts != "0" && head.contains(&format!("dead-attempts: {attempts}\r")), "{attempts}: {head}");
     relay.stop();
 }
 
 /// A crash stores no failure for the event, so the relay's lease row must identify it by its key.
-fn an_event_that_crashes_the_relay_becomes_dead(shop: &Shop) {
+fn an_event_that_crashes_the_relay_becomes_dead(site: &TableSite) {
     // The send of `666` must not time out, so that it is in flight at each kill, as if it had crashed the relay.
     let (stream, requests) = receiver("[relay]\nsend_timeout = '1h'");
-    shop.install("", &stream);
-    shop.insert("a1 b666 c1");
+    site.install("", &stream);
+    site.insert("a1 b666 c1");
 
     let deadline = Instant::now() + DEADLINE;
-    let is_dead = || shop.sql("SELECT count(last_error) FROM outbox") == "1";
-    let mut relay = shop.folder.relay(&[]);
+    let is_dead = || site.sql("SELECT count(last_error) FROM outbox") == "1";
+    let mut relay = site.folder.relay(&[]);
     while !is_dead() {
         assert!(Instant::now() < deadline, "{}", relay.stderr.text());
         if requests.recv_timeout(Duration::from_millis(200)).is_ok_and(|(_, body)| body == "666") {
             relay.kill();
-            relay = shop.folder.relay(&[]);
+            relay = site.folder.relay(&[]);
         }
     }
 
-    shop.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
+    site.wait_for_sql("SELECT count(published_at) FROM outbox", "2");
     // An event becomes dead after three crashes in which it was the only one in flight.
-    assert!(shop.sql("SELECT last_error FROM outbox WHERE id = 2").contains("3 times"));
+    assert!(site.sql("SELECT last_error FROM outbox WHERE id = 2").contains("3 times"));
     relay.stop();
 }
 
-fn an_operator_finds_and_repairs_an_event(shop: &Shop) {
+fn an_operator_finds_and_repairs_an_event(site: &TableSite) {
     let receiver = on_call::Receiver::start();
-    shop.install("", &receiver.stream_keys());
+    site.install("", &receiver.stream_keys());
 
     // The shared scenario asserts that commands find and retry dead events. The closure writes an event for it.
-    on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
+    on_call::play(&site.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = on_call::row(aggregate, payload, correlation_id);
-        shop.sql(&format!(
+        site.sql(&format!(
             "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, headers) VALUES {row}"
         ));
     });

@@ -6,7 +6,8 @@
 //! (3 for a problem) and words in its output. `relay_once(n)` runs a relay until it has printed n messages and no row is
 //! pending.
 
-use super::{OUTBOX, Shop, names};
+use super::{OUTBOX, TableSite, names};
+use crate::support::site::Server;
 use serde_json::json;
 
 on_both_servers! {
@@ -95,22 +96,22 @@ fn common_shapes() -> [Shape; 5] {
     ]
 }
 
-fn common_shapes_need_only_the_name(shop: &Shop) {
+fn common_shapes_need_only_the_name(site: &TableSite) {
     for (n, Shape { columns, row, destination, key, order }) in common_shapes().into_iter().enumerate() {
-        shop.sql(&format!("CREATE TABLE shape_{n} (payload jsonb, {columns}); INSERT INTO shape_{n} {row}"));
-        shop.write_config(&format!(
+        site.sql(&format!("CREATE TABLE shape_{n} (payload jsonb, {columns}); INSERT INTO shape_{n} {row}"));
+        site.write_config(&format!(
             "source.type = 'table'\nsource.table.name = 'shape_{n}'\nstream.s{n}.sink = 'stdout'"
         ));
-        shop.folder.ok(&["migrate"]);
+        site.folder.ok(&["migrate"]);
 
         let destination_line = format!("destination: {destination}");
         let key_line = format!("key: {key}");
-        shop.check(
+        site.folder.check(
             0,
             &[order, "the oldest pending row", "mapping: payload = payload", &destination_line, &key_line, "body: 7"],
         );
 
-        let message = &shop.relay_once(1)[0];
+        let message = &site.relay_once(1)[0];
         let received = ["destination", "aggregate_id", "type", "payload"].map(|name| &message[name]);
         assert_eq!(json!(received), json!([destination, key, "placed", 7]), "shape {n}");
 
@@ -120,30 +121,30 @@ fn common_shapes_need_only_the_name(shop: &Shop) {
         let row_id = if has_uuid { UUID } else { "1" };
         let sent_row_id = if has_uuid { &message["id"] } else { &message["headers"]["outbox_id"] };
         assert_eq!(sent_row_id, row_id, "shape {n}");
-        assert_eq!(shop.state(row_id), "published", "shape {n}");
-        assert_eq!(shop.state(message["id"].as_str().unwrap()), "published", "shape {n}");
+        assert_eq!(site.state(row_id), "published", "shape {n}");
+        assert_eq!(site.state(message["id"].as_str().unwrap()), "published", "shape {n}");
     }
 }
 
-fn any_naming_style_is_recognized(shop: &Shop) {
-    shop.sql(
+fn any_naming_style_is_recognized(site: &TableSite) {
+    site.sql(
         r#"CREATE TABLE "OutboxMessages" ("Id" serial PRIMARY KEY, "aggregateType" text, "AGGREGATE_ID" text, "Type" text,
              "Content" bytea, "OccurredOnUtc" timestamptz DEFAULT now(), "ProcessedOnUtc" timestamptz);
            INSERT INTO "OutboxMessages" ("aggregateType", "AGGREGATE_ID", "Type", "Content")
            VALUES ('order', 'größe', 'placed', 'hi')"#,
     );
-    shop.configure("name = 'outboxmessages'", "");
-    shop.folder.ok(&["migrate"]);
+    site.configure("name = 'outboxmessages'", "");
+    site.folder.ok(&["migrate"]);
 
-    let message = &shop.relay_once(1)[0];
+    let message = &site.relay_once(1)[0];
     assert_eq!(json!([message["aggregate_id"], message["type"]]), json!(["größe", "placed"]));
     assert_eq!(message["headers"]["content_type"], "application/octet-stream");
-    assert_eq!(shop.sql(r#"SELECT count("ProcessedOnUtc") FROM "OutboxMessages""#), "1");
+    assert_eq!(site.sql(r#"SELECT count("ProcessedOnUtc") FROM "OutboxMessages""#), "1");
 }
 
-fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
-    shop.install("", "");
-    shop.insert("a1");
+fn an_ambiguous_or_wrong_mapping_is_refused(site: &TableSite) {
+    site.install("", "");
+    site.insert("a1");
 
     for (keys, words) in [
         ("name = 'outbox_events'", &["does not exist", "similar name"][..]),
@@ -156,221 +157,222 @@ fn an_ambiguous_or_wrong_mapping_is_refused(shop: &Shop) {
         ("done = 'event_type'", &["done_value"]),
         ("done = ''", &["done = \"delete\""]),
     ] {
-        shop.configure(keys, "");
-        shop.check(3, words);
-        shop.folder.run_relay(&[]).failed_with(1, words);
+        site.configure(keys, "");
+        site.folder.check(3, words);
+        site.folder.run_relay(&[]).failed_with(1, words);
     }
 
-    shop.sql("ALTER TABLE outbox RENAME COLUMN payload TO data; ALTER TABLE outbox ADD body text, ADD sent boolean");
-    shop.configure("", "");
-    let output = shop.check(3, &["payload is ambiguous", "data, body", "done is ambiguous", "published_at, sent"]);
+    site.sql("ALTER TABLE outbox RENAME COLUMN payload TO data; ALTER TABLE outbox ADD body text, ADD sent boolean");
+    site.configure("", "");
+    let output =
+        site.folder.check(3, &["payload is ambiguous", "data, body", "done is ambiguous", "published_at, sent"]);
     assert!(!output.contains("payload = "), "a guess is not safe to paste: {output}");
-    assert_eq!(shop.sql("SELECT count(published_at) FROM outbox"), "0");
+    assert_eq!(site.sql("SELECT count(published_at) FROM outbox"), "0");
 }
 
-fn expressions_override_columns(shop: &Shop) {
+fn expressions_override_columns(site: &TableSite) {
     let keys = "aggregate_type = \"'invoice' -- a comment\"\naggregate_id = 'upper(aggregate_id)'\n\
                 id_header = 'id'\norder = 'id DESC'";
-    shop.install(keys, "");
-    shop.insert("a1 a2");
-    shop.check(0, &["mapping: aggregate_id = upper(aggregate_id)", "order: by id DESC, as configured"]);
+    site.install(keys, "");
+    site.insert("a1 a2");
+    site.folder.check(0, &["mapping: aggregate_id = upper(aggregate_id)", "order: by id DESC, as configured"]);
 
-    let first = &shop.relay_once(2)[0];
+    let first = &site.relay_once(2)[0];
     assert_eq!(
         json!([first["destination"], first["aggregate_id"], first["headers"]["id"]]),
         json!(["invoice", "A", "2"])
     );
 }
 
-fn flags_and_statuses_mark_rows(shop: &Shop) {
-    shop.sql(
+fn flags_and_statuses_mark_rows(site: &TableSite) {
+    site.sql(
         "CREATE TABLE outbox (
              id serial PRIMARY KEY, aggregate_id text, payload jsonb, status varchar(10) DEFAULT 'NEW', note text);
          INSERT INTO outbox (aggregate_id, payload) VALUES ('a', '1');
          INSERT INTO outbox (aggregate_id, payload, status) VALUES ('a', '2', 'SENT'), ('a', '3', 'FAILED')",
     );
-    shop.configure("done_value = 'SENT'", "");
-    shop.folder.ok(&["migrate"]);
+    site.configure("done_value = 'SENT'", "");
+    site.folder.ok(&["migrate"]);
 
     // Without `pending_values`, only the column's default, `NEW`, counts as pending.
-    shop.check(0, &["will not be sent: FAILED (1)", "no creation time"]);
-    assert_eq!(shop.relay_once(1).len(), 1);
-    assert_eq!(["1", "2", "3"].map(|id| shop.state(id)), ["published", "published", "skipped"]);
+    site.folder.check(0, &["will not be sent: FAILED (1)", "no creation time"]);
+    assert_eq!(site.relay_once(1).len(), 1);
+    assert_eq!(["1", "2", "3"].map(|id| site.state(id)), ["published", "published", "skipped"]);
 
-    shop.configure(
+    site.configure(
         "done_value = 'SENT'\npending_values = ['NEW', 'FAILED']\ndone_set = \"status = 'SENT', note = 'by postbox'\"",
         "",
     );
-    let relay = shop.folder.leading_relay();
+    let relay = site.folder.leading_relay();
     assert_eq!(names(&relay, 1), "a3");
-    shop.wait_for_sql("SELECT note FROM outbox WHERE id = 3", "by postbox");
+    site.wait_for_sql("SELECT note FROM outbox WHERE id = 3", "by postbox");
     relay.stop();
 
     // A flag that is NULL is pending too.
     for (column, kind, published) in [("is_sent", "boolean", "true"), ("dispatched", "smallint", "1")] {
-        shop.sql(&format!(
+        site.sql(&format!(
             "ALTER TABLE outbox ADD {column} {kind}; UPDATE outbox SET {column} = {published} WHERE id = 2"
         ));
-        shop.configure(&format!("done = '{column}'"), "");
-        assert_eq!(Vec::from_iter(shop.relay_once(2).iter().map(|message| message["payload"].clone())), [1, 3]);
-        assert_eq!(shop.sql(&format!("SELECT count(*) FROM outbox WHERE {column} = {published}")), "3");
+        site.configure(&format!("done = '{column}'"), "");
+        assert_eq!(Vec::from_iter(site.relay_once(2).iter().map(|message| message["payload"].clone())), [1, 3]);
+        assert_eq!(site.sql(&format!("SELECT count(*) FROM outbox WHERE {column} = {published}")), "3");
     }
 }
 
-fn text_ids_stay_text(shop: &Shop) {
+fn text_ids_stay_text(site: &TableSite) {
     let ids = [r#"it's "1", {x}\"#, "größe ☃", "007", "7", &UUID.to_uppercase()];
-    shop.sql(
+    site.sql(
         "CREATE TABLE outbox (
              id varchar(40) PRIMARY KEY, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz)",
     );
     for id in ids {
-        shop.sql(&format!("INSERT INTO outbox (id, payload) VALUES ('{}', '1')", id.replace('\'', "''")));
+        site.sql(&format!("INSERT INTO outbox (id, payload) VALUES ('{}', '1')", id.replace('\'', "''")));
     }
-    shop.configure("", "");
-    shop.folder.ok(&["migrate"]);
+    site.configure("", "");
+    site.folder.ok(&["migrate"]);
 
-    let messages = shop.relay_once(ids.len());
+    let messages = site.relay_once(ids.len());
     for id in ids {
         let message = messages.iter().find(|message| message["headers"]["outbox_id"] == id).expect(id);
-        assert_eq!([shop.state(id), shop.state(message["id"].as_str().unwrap())], ["published"; 2], "{id}");
-        assert_eq!(shop.folder.json(&["events", "show", id, "--json"])["event_id"], message["id"], "{id}");
+        assert_eq!([site.state(id), site.state(message["id"].as_str().unwrap())], ["published"; 2], "{id}");
+        assert_eq!(site.folder.json(&["events", "show", id, "--json"])["event_id"], message["id"], "{id}");
     }
 }
 
 #[test]
 fn mysql_binary_ids_and_bit_flags() {
-    let shop = Shop::mysql();
+    let site = TableSite::new(Server::MySql);
     let hex = UUID.replace('-', "");
-    shop.sql(&format!(
+    site.sql(&format!(
         "CREATE TABLE outbox (
              id binary(16) PRIMARY KEY, aggregate_id binary(16), payload text CHARSET latin1, processed bit(1) NOT NULL);
          INSERT INTO outbox VALUES (X'{hex}', X'{hex}', '\"é\"', 0)"
     ));
-    shop.configure("", "");
-    shop.folder.ok(&["migrate"]);
+    site.configure("", "");
+    site.folder.ok(&["migrate"]);
 
-    let message = &shop.relay_once(1)[0];
+    let message = &site.relay_once(1)[0];
     assert_eq!(json!([message["id"], message["aggregate_id"], message["payload"]]), json!([UUID, UUID, "é"]));
-    assert_eq!(shop.state(UUID), "published");
+    assert_eq!(site.state(UUID), "published");
 
-    shop.sql("ALTER TABLE outbox ENGINE = MyISAM");
-    shop.check(3, &["does not use InnoDB"]);
+    site.sql("ALTER TABLE outbox ENGINE = MyISAM");
+    site.folder.check(3, &["does not use InnoDB"]);
 }
 
-fn a_status_must_fit_its_column(shop: &Shop) {
-    let create_type = if shop.is_mysql { "" } else { "CREATE TYPE status AS ENUM ('pending', 'sent');" };
-    let status_type = if shop.is_mysql { "enum('pending', 'sent')" } else { "status" };
-    shop.sql(&format!(
+fn a_status_must_fit_its_column(site: &TableSite) {
+    let create_type = if site.server.is_mysql() { "" } else { "CREATE TYPE status AS ENUM ('pending', 'sent');" };
+    let status_type = if site.server.is_mysql() { "enum('pending', 'sent')" } else { "status" };
+    site.sql(&format!(
         "{create_type}
          CREATE TABLE outbox (
              id serial PRIMARY KEY, payload text, status {status_type} DEFAULT 'pending', phase varchar(4) DEFAULT 'new');
          INSERT INTO outbox (payload) VALUES ('1')"
     ));
 
-    shop.configure("done_value = 'published'", "");
-    shop.check(3, &["done_value: the column status cannot hold", "'pending','sent'"]);
+    site.configure("done_value = 'published'", "");
+    site.folder.check(3, &["done_value: the column status cannot hold", "'pending','sent'"]);
 
-    shop.configure("done = 'phase'\ndone_value = 'published'", "");
-    shop.check(3, &["at most 4 characters"]);
+    site.configure("done = 'phase'\ndone_value = 'published'", "");
+    site.folder.check(3, &["at most 4 characters"]);
 
-    shop.configure("done_value = 'sent'", "");
-    shop.folder.ok(&["migrate"]);
-    assert_eq!(shop.relay_once(1).len(), 1);
+    site.configure("done_value = 'sent'", "");
+    site.folder.ok(&["migrate"]);
+    assert_eq!(site.relay_once(1).len(), 1);
 }
 
 /// Hibernate's `@Lob` stores the payload as a large object, and puts only its id into the column.
 #[test]
 fn a_large_object_is_not_sent_as_its_number() {
-    let shop = Shop::postgres();
-    shop.sql(
+    let site = TableSite::new(Server::Postgres);
+    site.sql(
         "CREATE TABLE outbox (id int PRIMARY KEY, payload oid, sent boolean);
          INSERT INTO outbox VALUES (1, lo_from_bytea(0, '7'))",
     );
-    shop.configure("", "");
-    shop.folder.ok(&["migrate"]);
+    site.configure("", "");
+    site.folder.ok(&["migrate"]);
 
-    let output = shop.check(3, &["large object"]);
+    let output = site.folder.check(3, &["large object"]);
     let (_, suggested_key) = output.lines().find_map(|line| line.split_once(", set ")).unwrap();
-    shop.configure(suggested_key, "");
-    assert_eq!(shop.relay_once(1)[0]["payload"], 7);
+    site.configure(suggested_key, "");
+    assert_eq!(site.relay_once(1)[0]["payload"], 7);
 }
 
 #[test]
 fn a_large_object_in_a_text_column_is_reported() {
-    let shop = Shop::postgres();
-    shop.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload text, sent boolean)");
+    let site = TableSite::new(Server::Postgres);
+    site.sql("CREATE TABLE outbox (id int PRIMARY KEY, payload text, sent boolean)");
     // None of these is a large object's id. The first number is even too large for an `oid`, which must not fail the check.
-    shop.sql("INSERT INTO outbox VALUES (1, '99999999999', true), (2, '20000', true), (3, '{}', true)");
-    shop.configure("", "");
-    shop.folder.ok(&["migrate"]);
-    assert!(!shop.check(0, &[]).contains("ids of large objects"));
+    site.sql("INSERT INTO outbox VALUES (1, '99999999999', true), (2, '20000', true), (3, '{}', true)");
+    site.configure("", "");
+    site.folder.ok(&["migrate"]);
+    assert!(!site.folder.check(0, &[]).contains("ids of large objects"));
 
-    shop.sql("INSERT INTO outbox VALUES (4, lo_from_bytea(0, '7'))");
+    site.sql("INSERT INTO outbox VALUES (4, lo_from_bytea(0, '7'))");
     // `postbox relay --once` must exit with 0, and print one event.
-    assert!(crate::relay::once::once(&shop.folder, 0, 1).stderr.contains("large object"));
-    let output = shop.check(0, &["ids of large objects"]);
+    assert!(crate::relay::once::once(&site.folder, 0, 1).stderr.contains("large object"));
+    let output = site.folder.check(0, &["ids of large objects"]);
 
     let (_, expression) = output.lines().find_map(|line| line.split_once("set payload = ")).unwrap();
-    shop.configure(&format!("payload = {expression}"), "");
-    shop.folder.ok(&["events", "replay", "4", "--yes"]);
-    assert_eq!(shop.relay_once(1)[0]["payload"], 7);
+    site.configure(&format!("payload = {expression}"), "");
+    site.folder.ok(&["events", "replay", "4", "--yes"]);
+    assert_eq!(site.relay_once(1)[0]["payload"], 7);
 }
 
 #[test]
 fn a_due_time_without_a_zone_is_not_guessed() {
-    let shop = Shop::postgres();
-    shop.sql(&format!(
+    let site = TableSite::new(Server::Postgres);
+    site.sql(&format!(
         "ALTER DATABASE {} SET timezone = 'Asia/Tokyo';
          CREATE TABLE outbox (id serial PRIMARY KEY, payload text, available_at timestamp, published_at timestamp);
          INSERT INTO outbox (payload, available_at) VALUES ('1', now() AT TIME ZONE 'UTC' + '2h'), ('2', NULL)",
-        shop.database
+        site.database
     ));
 
     // The empty value leaves `available_at` unmapped. Once it is mapped, `time_zone` is required: read as Tokyo time, the
     // first row would be due already, and would be sent two hours early.
-    shop.configure("available_at = ''", "");
-    shop.folder.ok(&["migrate"]);
-    shop.check(0, &["warning: the times in published_at have no zone"]);
+    site.configure("available_at = ''", "");
+    site.folder.ok(&["migrate"]);
+    site.folder.check(0, &["warning: the times in published_at have no zone"]);
 
-    shop.configure("", "");
-    shop.folder.run_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
+    site.configure("", "");
+    site.folder.run_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);
 
-    shop.configure("time_zone = 'UTC'", "");
-    assert_eq!(shop.relay_once(1)[0]["payload"], 2);
-    assert_eq!(shop.state("1"), "delayed");
-    assert_eq!(shop.sql("SELECT count(*) FROM outbox WHERE published_at <= now() AT TIME ZONE 'UTC'"), "1");
+    site.configure("time_zone = 'UTC'", "");
+    assert_eq!(site.relay_once(1)[0]["payload"], 2);
+    assert_eq!(site.state("1"), "delayed");
+    assert_eq!(site.sql("SELECT count(*) FROM outbox WHERE published_at <= now() AT TIME ZONE 'UTC'"), "1");
 }
 
 #[test]
 fn a_partitioned_table_accepts_the_suggested_index() {
-    let shop = Shop::postgres();
-    shop.sql(
+    let site = TableSite::new(Server::Postgres);
+    site.sql(
         "CREATE TABLE outbox (id serial, payload text, created_at timestamptz DEFAULT now(), sent_at timestamptz,
            PRIMARY KEY (id, created_at)) PARTITION BY RANGE (created_at);
          CREATE TABLE rest PARTITION OF outbox DEFAULT; INSERT INTO outbox (payload) VALUES ('1')",
     );
-    shop.configure("", "");
-    shop.folder.ok(&["migrate"]);
+    site.configure("", "");
+    site.folder.ok(&["migrate"]);
 
-    shop.sql(suggested_index(&shop.check(0, &[])));
-    shop.check(0, &["index outbox_postbox_pending"]);
-    assert_eq!(shop.relay_once(1).len(), 1);
+    site.sql(suggested_index(&site.folder.check(0, &[])));
+    site.folder.check(0, &["index outbox_postbox_pending"]);
+    assert_eq!(site.relay_once(1).len(), 1);
 }
 
 fn suggested_index(output: &str) -> &str {
     output.lines().find_map(|line| Some(&line[line.find("CREATE INDEX")?..])).unwrap()
 }
 
-fn foreign_headers_arrive(shop: &Shop) {
-    shop.install("", "");
-    shop.insert("a1");
-    shop.sql(
+fn foreign_headers_arrive(site: &TableSite) {
+    site.install("", "");
+    site.insert("a1");
+    site.sql(
         r#"UPDATE outbox
            SET headers = '{"retries": 3, "none": null, "tags": [true], "event_type": "Placed", "ce_id": "x",
                            "Aggregate-Type": "Order"}'"#,
     );
 
-    let mut headers = shop.relay_once(1)[0]["headers"].take();
+    let mut headers = site.relay_once(1)[0]["headers"].take();
     headers.as_object_mut().unwrap().remove("event_id").unwrap();
     // A header that collides with the envelope's gets the prefix `row_`. Nulls are omitted, and other values are text.
     let expected = json!({
@@ -380,15 +382,15 @@ fn foreign_headers_arrive(shop: &Shop) {
     assert_eq!(headers, expected);
 }
 
-fn the_suggested_index_is_recognized(shop: &Shop) {
-    shop.sql(OUTBOX);
-    shop.configure("", "");
+fn the_suggested_index_is_recognized(site: &TableSite) {
+    site.sql(OUTBOX);
+    site.configure("", "");
     let findings = ["run `postbox migrate`", "mapping: last_error = last_error", "no index finds the pending rows"];
-    let output = shop.check(3, &findings);
+    let output = site.folder.check(3, &findings);
 
-    shop.sql(suggested_index(&output));
-    shop.folder.ok(&["migrate"]);
-    shop.insert("a1");
-    shop.check(0, &["index outbox_postbox_pending"]);
-    assert_eq!(shop.relay_once(1).len(), 1);
+    site.sql(suggested_index(&output));
+    site.folder.ok(&["migrate"]);
+    site.insert("a1");
+    site.folder.check(0, &["index outbox_postbox_pending"]);
+    assert_eq!(site.relay_once(1).len(), 1);
 }

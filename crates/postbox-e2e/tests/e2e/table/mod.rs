@@ -1,18 +1,21 @@
 //! Existing outbox tables, event stores and the MySQL outbox, through the command line.
 
-/// Defines the tests `NAME::postgres` and `NAME::mysql` for functions that take a [`Shop`].
-/// `NAME.with_short_lease()` calls that method on the shop first.
+/// Defines the tests `NAME::postgres` and `NAME::mysql` for functions that take a [`TableSite`].
+/// `NAME.with_short_lease()` calls that method on the site first.
 macro_rules! on_both_servers {
     ($($name:ident $(.$adjust:ident())?)*) => { $(
         mod $name {
+            use crate::support::site::Server;
+            use crate::table::TableSite;
+
             #[test]
             fn postgres() {
-                super::$name(&crate::table::Shop::postgres()$(.$adjust())?);
+                super::$name(&TableSite::new(Server::Postgres)$(.$adjust())?);
             }
 
             #[test]
             fn mysql() {
-                super::$name(&crate::table::Shop::mysql()$(.$adjust())?);
+                super::$name(&TableSite::new(Server::MySql)$(.$adjust())?);
             }
         }
     )* };
@@ -31,10 +34,9 @@ mod replace_guide;
 pub(crate) mod restores;
 mod values;
 
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::Running;
 use crate::support::lease;
-use crate::support::postgres::{execute, fresh};
-use postbox_testkit::services::MariaDb;
+use crate::support::site::{Server, Site, extends_site};
 use serde_json::Value;
 
 /// A typical hand-made outbox, with a serial id and columns for attempts and errors.
@@ -43,70 +45,41 @@ const OUTBOX: &str =
     payload jsonb, headers jsonb, created_at timestamptz DEFAULT now(), published_at timestamptz,
     attempt_count int NOT NULL DEFAULT 0, last_error text)";
 
-/// A service's database, and the folder in which `postbox` runs.
-struct Shop {
-    folder: Folder,
-    database: String,
-    is_mysql: bool,
+/// A site whose relay reads an existing table.
+struct TableSite {
+    site: Site,
 }
 
-impl Shop {
-    /// The lease is long because a short one can expire on a busy machine, and the relay would then send events twice.
-    fn postgres() -> Shop {
-        let (folder, database) = fresh();
-        Shop { folder: folder.env(lease::VARIABLE, lease::LONG), database, is_mysql: false }
-    }
+extends_site!(TableSite);
 
-    /// The server is shared, so postbox's tables go into the service's database.
-    fn mysql() -> Shop {
-        let database = MariaDb::shared().create_database();
-        let folder = Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&database));
-        Shop {
-            folder: folder.env("POSTBOX__SOURCE__SCHEMA", &database).env(lease::VARIABLE, lease::LONG),
-            database,
-            is_mysql: true,
-        }
+impl TableSite {
+    /// The lease is long because a short one can expire on a busy machine, and the relay would then send events twice.
+    fn new(server: Server) -> TableSite {
+        TableSite { site: Site::new(server).env(lease::VARIABLE, lease::LONG) }
     }
 
     /// A user with the database's name, by which a test finds the relay's sessions. Their database will not do, because
     /// MySQL shows another one while a session opens a view of the catalog.
-    fn with_own_mysql_user(self) -> Shop {
-        if !self.is_mysql {
+    fn with_own_mysql_user(self) -> TableSite {
+        if !self.server.is_mysql() {
             return self;
         }
 
         let name = &self.database;
         self.sql(&format!("CREATE USER {name}; GRANT ALL ON {name}.* TO {name}"));
 
-        let url = MariaDb::shared().url(name).replace("root@", &format!("{name}@"));
-        Shop { folder: self.folder.env("DATABASE_URL", &url), ..self }
+        let url = self.url.replace("root@", &format!("{name}@"));
+        TableSite { site: self.site.env("DATABASE_URL", &url) }
     }
 
-    /// For tests that wait for the lease to expire, or for a renewal, at which the relay notices admin operations.
-    fn with_short_lease(self) -> Shop {
-        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
+    fn with_short_lease(self) -> TableSite {
+        TableSite { site: self.site.with_short_lease() }
     }
 
-    /// Runs SQL that is written for PostgreSQL, and returns the first cell.
+    /// Unlike [`Site::sql`], this translates the column types for MySQL, and returns only the first cell.
     fn sql(&self, sql: &str) -> String {
-        if !self.is_mysql {
-            return execute(&self.database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
-        }
-
-        let mysql_spellings = [
-            (" uuid ", " char(36) "),
-            ("bigserial", "serial"),
-            ("jsonb", "json"),
-            ("bytea", "blob"),
-            ("timestamptz", "datetime(6)"),
-            ("now()", "now(6)"),
-        ];
-        let sql = mysql_spellings.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
-
-        // These modes make MySQL treat double quotes, invalid values and backslashes as PostgreSQL does.
-        let settings = "SET NAMES utf8mb4, sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES'";
-        let output = MariaDb::shared().run("root", &format!("USE {}; {settings}; {sql}", self.database)).unwrap();
-        output.split(['\t', '\n']).next().unwrap().to_owned()
+        let rows = if self.server.is_mysql() { self.site.sql(&for_mysql(sql)) } else { self.site.sql(sql) };
+        rows.into_iter().flatten().next().unwrap_or_default()
     }
 
     /// `table` has further keys of `[source.table]`, and `stream` those of `[stream.main]`. Unless they say otherwise, the
@@ -117,10 +90,6 @@ impl Shop {
         self.write_config(&format!(
             "[source]\ntype = \"table\"\n[source.table]\n{name}\n{table}\n[stream.main]\n{sink}\n{stream}"
         ));
-    }
-
-    fn write_config(&self, text: &str) {
-        std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
     }
 
     /// Creates `OUTBOX` and the tables for the relay's state. The arguments are those of `configure`.
@@ -138,21 +107,8 @@ impl Shop {
         self.sql(&format!("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES {rows}"));
     }
 
-    /// `count` names a field of `postbox status --json`, such as `pending`.
-    fn wait_for_status(&self, count: &str, value: u64) {
-        until(&format!("{count} is {value}"), || self.folder.json(&["status", "--json"])[0][count] == value);
-    }
-
-    fn wait_for_sql(&self, sql: &str, value: &str) {
-        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
-    }
-
     fn state(&self, id: &str) -> Value {
         self.folder.json(&["trace", id, "--json"])[0]["state"].take()
-    }
-
-    fn check(&self, code: i32, words: &[&str]) -> String {
-        check(&self.folder, code, words)
     }
 
     /// Runs a relay until it has printed `count` events.
@@ -169,12 +125,21 @@ impl Shop {
     }
 }
 
-/// Asserts that `postbox check` ends with `code`, and prints all of these words.
-pub(crate) fn check(folder: &Folder, code: i32, words: &[&str]) -> String {
-    let check = folder.run(&["check"]);
-    let output = format!("{}{}", check.stdout, check.stderr);
-    assert!(check.code == Some(code) && words.iter().all(|word| output.contains(word)), "{words:?}: {output}");
-    output
+/// Translates SQL that is written for PostgreSQL.
+fn for_mysql(sql: &str) -> String {
+    let mysql_spellings = [
+        (" uuid ", " char(36) "),
+        ("bigserial", "serial"),
+        ("jsonb", "json"),
+        ("bytea", "blob"),
+        ("timestamptz", "datetime(6)"),
+        ("now()", "now(6)"),
+    ];
+    let sql = mysql_spellings.iter().fold(sql.to_owned(), |sql, (from, to)| sql.replace(from, to));
+
+    // These modes make MySQL treat double quotes, invalid values and backslashes as PostgreSQL does.
+    let settings = "SET NAMES utf8mb4, sql_mode = 'ANSI_QUOTES,STRICT_ALL_TABLES,NO_BACKSLASH_ESCAPES'";
+    format!("{settings}; {sql}")
 }
 
 /// Waits for `count` messages on a relay's stdout.
@@ -186,7 +151,7 @@ fn parse_messages(lines: impl IntoIterator<Item: AsRef<str>>) -> Vec<Value> {
     lines.into_iter().map(|line| line.as_ref().parse().unwrap()).collect()
 }
 
-/// Waits for `count` messages, and returns their names as `Shop::insert` writes them.
+/// Waits for `count` messages, and returns their names as `TableSite::insert` writes them.
 pub(crate) fn names(relay: &Running, count: usize) -> String {
     let name = |message: &Value| format!("{}{}", message["aggregate_id"].as_str().unwrap(), message["payload"]);
     Vec::from_iter(messages(relay, count).iter().map(name)).join(" ")

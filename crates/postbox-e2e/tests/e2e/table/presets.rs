@@ -3,14 +3,15 @@
 //! A preset is the built-in column mapping for one library's table. `check` asserts the exit code of `postbox check` (3 for
 //! a problem) and words in its output. `relay_once(n)` runs a relay until it has printed n messages and no row is pending.
 
-use super::{Shop, messages};
-use postbox_testkit::services::{Kafka, PgVersion, Postgres};
+use super::{TableSite, messages};
+use crate::support::site::Server;
+use postbox_testkit::services::Kafka;
 use serde::Deserialize;
 use serde_json::Value;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Fixture {
+struct PresetFile {
     #[serde(default)]
     is_event_store: bool,
     /// The keys that are needed besides `preset`.
@@ -26,23 +27,23 @@ struct Fixture {
     preset: String,
 }
 
-impl Fixture {
-    fn install(shop: &Shop, preset: &str) -> Fixture {
+impl PresetFile {
+    fn install(site: &TableSite, preset: &str) -> PresetFile {
         let path = format!("{}/tests/fixtures/tables/{preset}.toml", env!("CARGO_MANIFEST_DIR"));
         let text = std::fs::read_to_string(path).unwrap();
-        let fixture = Fixture { preset: preset.into(), ..toml::from_str(&text).unwrap() };
+        let file = PresetFile { preset: preset.into(), ..toml::from_str(&text).unwrap() };
 
-        shop.sql(&fixture.sql);
-        fixture.configure(shop, "", "sink = 'stdout'");
-        shop.folder.ok(&["migrate"]);
-        fixture
+        site.sql(&file.sql);
+        file.configure(site, "", "sink = 'stdout'");
+        site.folder.ok(&["migrate"]);
+        file
     }
 
-    fn configure(&self, shop: &Shop, keys: &str, stream: &str) {
+    fn configure(&self, site: &TableSite, keys: &str, stream: &str) {
         let kind = if self.is_event_store { "event_store" } else { "table" };
-        let Fixture { preset, keys: own_keys, .. } = self;
+        let PresetFile { preset, keys: own_keys, .. } = self;
 
-        shop.write_config(&format!(
+        site.write_config(&format!(
             "source.type = '{kind}'\n[source.{kind}]\npreset = '{preset}'\n{own_keys}\n{keys}\n[stream.main]\n{stream}"
         ));
     }
@@ -55,30 +56,30 @@ fn contains(actual: &Value, expected: &Value) -> bool {
     }
 }
 
-fn assert_delivers(shop: &Shop, preset: &str) {
-    let fixture = Fixture::install(shop, preset);
-    if let Some(line) = &fixture.on_rabbitmq {
-        fixture.configure(shop, "", &on_rabbitmq());
-        let preview = shop.folder.run(&["check"]).stdout;
+fn assert_delivers(site: &TableSite, preset: &str) {
+    let file = PresetFile::install(site, preset);
+    if let Some(line) = &file.on_rabbitmq {
+        file.configure(site, "", &on_rabbitmq());
+        let preview = site.folder.run(&["check"]).stdout;
         assert!(preview.contains(line), "{preview}");
-        fixture.configure(shop, "", "sink = 'stdout'");
+        file.configure(site, "", "sink = 'stdout'");
     }
 
-    shop.check(0, &[&format!("preset {preset}: "), "would become this message"]);
-    let expected: Vec<Value> = serde_json::from_str(&fixture.messages).unwrap();
-    let relay = shop.folder.leading_relay();
+    site.folder.check(0, &[&format!("preset {preset}: "), "would become this message"]);
+    let expected: Vec<Value> = serde_json::from_str(&file.messages).unwrap();
+    let relay = site.folder.leading_relay();
     // `messages` waits for at least this many. The second call, once nothing is pending, also sees any surplus.
     messages(&relay, expected.len());
-    shop.wait_for_status("pending", 0);
+    site.wait_for_status("pending", 0);
     let sent = messages(&relay, expected.len());
 
     assert_eq!(sent.len(), expected.len(), "{sent:#?}");
     for message in &expected {
         assert!(sent.iter().any(|sent| contains(sent, message)), "{message} is not among {sent:#?}");
     }
-    assert_eq!(shop.folder.json(&["status", "--json"])[0]["dead"], 0);
-    if let Some([sql, result]) = &fixture.afterwards {
-        assert_eq!(shop.sql(sql), *result);
+    assert_eq!(site.folder.status()["dead"], 0);
+    if let Some([sql, result]) = &file.afterwards {
+        assert_eq!(site.sql(sql), *result);
     }
     relay.stop();
 }
@@ -88,56 +89,55 @@ fn on_rabbitmq() -> String {
     format!("sink = 'rabbitmq'\nrabbitmq.url = '{}'", url(RabbitMq::shared().unwrap().port))
 }
 
-/// Defines one test for each preset, on the server that `Shop::$server` starts.
+/// Defines one test for each preset, in the module `$module`.
 macro_rules! presets {
-    ($server:ident: $($name:ident)*) => {
-        mod $server {
+    ($module:ident on $server:ident: $($name:ident)*) => {
+        mod $module {
             $(
                 #[test]
                 fn $name() {
-                    super::assert_delivers(&super::Shop::$server(), &stringify!($name).replace('_', "-"));
+                    let site = super::TableSite::new(super::Server::$server);
+                    super::assert_delivers(&site, &stringify!($name).replace('_', "-"));
                 }
             )*
         }
     };
 }
 
-presets!(postgres: axon brighter cap django_outbox_pattern eventuate_tram marten masstransit message_db namastack
-    pg_transactional_outbox sbmt_outbox spring_modulith symfony_messenger watermill);
-presets!(mysql: brighter cap django_outbox_pattern eventuate_tram masstransit namastack sbmt_outbox spring_modulith
-    symfony_messenger);
+presets!(postgres on Postgres: axon brighter cap django_outbox_pattern eventuate_tram marten masstransit message_db
+    namastack pg_transactional_outbox sbmt_outbox spring_modulith symfony_messenger watermill);
+presets!(mysql on MySql: brighter cap django_outbox_pattern eventuate_tram masstransit namastack sbmt_outbox
+    spring_modulith symfony_messenger);
 
 #[test]
 fn a_library_table_is_not_read_by_its_names_alone() {
-    let shop = Shop::postgres();
-    let fixture = Fixture::install(&shop, "pg-transactional-outbox");
+    let site = TableSite::new(Server::Postgres);
+    let file = PresetFile::install(&site, "pg-transactional-outbox");
 
     // Without a preset or a mapping, the table is refused, because the library's rows follow rules of their own.
-    shop.configure("", "");
-    shop.check(3, &["has the columns of pg-transactional-outbox", "preset = \"pg-transactional-outbox\""]);
-    shop.folder.run_relay(&[]).failed_with(1, &["has the columns of"]);
+    site.configure("", "");
+    site.folder.check(3, &["has the columns of pg-transactional-outbox", "preset = \"pg-transactional-outbox\""]);
+    site.folder.run_relay(&[]).failed_with(1, &["has the columns of"]);
 
     // A mapping by hand reduces that to a warning, which `preset = 'none'` silences.
-    shop.configure("payload = 'payload'", "");
-    shop.check(0, &["warning: the table has the columns of"]);
+    site.configure("payload = 'payload'", "");
+    site.folder.check(0, &["warning: the table has the columns of"]);
 
-    shop.configure("preset = 'none'", "");
-    assert!(!shop.check(0, &["1 row (up to ", "would not, because of abandoned_at"]).contains("has the columns of"));
+    site.configure("preset = 'none'", "");
+    assert!(
+        !site.folder.check(0, &["1 row (up to ", "would not, because of abandoned_at"]).contains("has the columns of")
+    );
 
     // Explicit keys override the preset. The fixture's pending row is sent and deleted, but its abandoned row must stay.
-    fixture.configure(
-        &shop,
-        "payload = 'payload'\ndone = 'delete'\npending = 'processed_at IS NULL'",
-        "sink = 'stdout'",
-    );
-    assert_eq!(shop.relay_once(1)[0]["payload"]["no"], 1);
-    assert_eq!(shop.sql("SELECT count(*) || ' ' || count(abandoned_at) FROM outbox"), "1 1");
+    file.configure(&site, "payload = 'payload'\ndone = 'delete'\npending = 'processed_at IS NULL'", "sink = 'stdout'");
+    assert_eq!(site.relay_once(1)[0]["payload"]["no"], 1);
+    assert_eq!(site.sql("SELECT count(*) || ' ' || count(abandoned_at) FROM outbox"), "1 1");
 }
 
 #[test]
 fn a_preset_that_does_not_fit_is_refused() {
-    let shop = Shop::postgres();
-    shop.install("", "");
+    let site = TableSite::new(Server::Postgres);
+    site.install("", "");
 
     // A typo, an event store's preset and an unsupported library are configuration errors, with exit code 2. `cap` is
     // valid, but this table lacks its columns.
@@ -147,15 +147,15 @@ fn a_preset_that_does_not_fit_is_refused() {
         ("wolverine", 2, "own binary format"),
         ("cap", 3, "which the table of CAP has"),
     ] {
-        shop.configure(&format!("preset = '{preset}'"), "");
-        shop.check(code, &[words]);
+        site.configure(&format!("preset = '{preset}'"), "");
+        site.folder.check(code, &[words]);
     }
 }
 
 #[test]
 fn tables_that_hold_no_messages_are_refused_with_the_reason() {
-    let shop = Shop::postgres();
-    shop.install("", "");
+    let site = TableSite::new(Server::Postgres);
+    site.install("", "");
 
     // These are the columns of Wolverine, NServiceBus and Gruelbox's transaction-outbox.
     for (columns, reason) in [
@@ -169,39 +169,39 @@ fn tables_that_hold_no_messages_are_refused_with_the_reason() {
         ),
         ("invocation text, nextattempttime timestamp, processed bool, topic text", "a Java method call"),
     ] {
-        shop.sql(&format!("DROP TABLE outbox; CREATE TABLE outbox (id uuid PRIMARY KEY, {columns})"));
-        shop.configure("done = 'delete'\npending = 'true'", "");
-        shop.check(3, &["cannot relay", reason]);
+        site.sql(&format!("DROP TABLE outbox; CREATE TABLE outbox (id uuid PRIMARY KEY, {columns})"));
+        site.configure("done = 'delete'\npending = 'true'", "");
+        site.folder.check(3, &["cannot relay", reason]);
     }
 }
 
 #[test]
 fn the_printed_grants_cover_large_objects_and_sequences() {
-    let shop = Shop::postgres();
+    let mut site = TableSite::new(Server::Postgres);
     // Axon's table keeps its payloads in large objects, and takes its positions from a sequence.
-    Fixture::install(&shop, "axon");
+    PresetFile::install(&site, "axon");
 
-    let role = format!("relay_{}", shop.database);
-    shop.sql(&format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"));
-    shop.sql(&shop.folder.ok(&["migrate", "--print", "--roles", &role]).stdout);
+    let role = format!("relay_{}", site.database);
+    site.sql(&format!("CREATE ROLE {role} LOGIN PASSWORD 'secret'"));
+    site.sql(&site.folder.ok(&["migrate", "--print", "--roles", &role]).stdout);
 
-    let port = Postgres::shared(PgVersion::installed()).port();
-    let url = format!("postgres://{role}:secret@127.0.0.1:{port}/{}", shop.database);
-    let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
+    let port = site.postgres().port();
+    let url = format!("postgres://{role}:secret@127.0.0.1:{port}/{}", site.database);
+    site.folder.set_env("DATABASE_URL", &url);
 
-    assert!(!shop.check(0, &["body: {\"no\":1}"]).contains("may not read"));
-    assert_eq!(shop.relay_once(2).len(), 2);
+    assert!(!site.folder.check(0, &["body: {\"no\":1}"]).contains("may not read"));
+    assert_eq!(site.relay_once(2).len(), 2);
 }
 
 #[test]
 fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
     use lapin::types::AMQPValue;
-    let shop = Shop::postgres();
-    let exchange = format!("Axon.{}", shop.database);
+    let site = TableSite::new(Server::Postgres);
+    let exchange = format!("Axon.{}", site.database);
     // `destination` is an SQL expression, so a constant needs the inner quotes.
     let keys = format!("destination = \"'/exchanges/{exchange}'\"");
-    Fixture::install(&shop, "axon").configure(&shop, &keys, &on_rabbitmq());
-    shop.check(3, &[&format!("the exchange \"{exchange}\" does not exist")]);
+    PresetFile::install(&site, "axon").configure(&site, &keys, &on_rabbitmq());
+    site.folder.check(3, &[&format!("the exchange \"{exchange}\" does not exist")]);
 
     postbox_testkit::run_rule(async {
         let queue = postbox_testkit::brokers::rabbitmq::Queue::shared().await.unwrap();
@@ -215,7 +215,7 @@ fn a_row_names_its_exchange_and_an_integer_header_stays_one() {
             .unwrap();
 
         // A relay that sends to a broker prints no messages.
-        shop.relay_once(0);
+        site.relay_once(0);
         let mut numbers = Vec::new();
         while let Some(message) = channel.basic_get(name.into(), Default::default()).await.unwrap() {
             let headers = message.properties.headers().clone().unwrap();
@@ -231,25 +231,25 @@ fn kafka_gets_an_integer_header_as_eight_bytes() {
     use rdkafka::consumer::{BaseConsumer, Consumer};
     use rdkafka::message::{Headers, Message};
 
-    let shop = Shop::postgres();
+    let site = TableSite::new(Server::Postgres);
     let kafka = Kafka::shared();
-    kafka.create_topic(&shop.database, 1, &[]).unwrap();
+    kafka.create_topic(&site.database, 1, &[]).unwrap();
     let stream = format!("sink = 'kafka'\nkafka.brokers = '{}'", kafka.bootstrap());
-    let keys = format!("destination = \"'{}'\"\nfilter = 'global_index = 1'", shop.database);
+    let keys = format!("destination = \"'{}'\"\nfilter = 'global_index = 1'", site.database);
 
-    let fixture = Fixture::install(&shop, "axon");
+    let file = PresetFile::install(&site, "axon");
     // The preset's messages depend on the sink, so one source cannot serve both Kafka and stdout.
-    fixture.configure(&shop, &keys, &format!("{stream}\n[stream.other]\nsink = 'stdout'"));
-    shop.check(3, &["other messages for each kind of broker"]);
+    file.configure(&site, &keys, &format!("{stream}\n[stream.other]\nsink = 'stdout'"));
+    site.folder.check(3, &["other messages for each kind of broker"]);
 
-    fixture.configure(&shop, &keys, &stream);
-    shop.relay_once(0);
+    file.configure(&site, &keys, &stream);
+    site.relay_once(0);
 
     let mut client = rdkafka::ClientConfig::new();
     let consumer: BaseConsumer =
         client.set("bootstrap.servers", kafka.bootstrap()).set("group.id", "none").create().unwrap();
     let mut partitions = rdkafka::TopicPartitionList::new();
-    partitions.add_partition_offset(&shop.database, 0, rdkafka::Offset::Beginning).unwrap();
+    partitions.add_partition_offset(&site.database, 0, rdkafka::Offset::Beginning).unwrap();
     consumer.assign(&partitions).unwrap();
 
     let record = consumer.poll(crate::support::harness::DEADLINE).unwrap().unwrap();
@@ -261,12 +261,12 @@ fn kafka_gets_an_integer_header_as_eight_bytes() {
 
 on_both_servers!(djangos_routing_key_can_have_a_slash);
 
-fn djangos_routing_key_can_have_a_slash(shop: &Shop) {
-    let fixture = Fixture::install(shop, "django-outbox-pattern");
-    shop.sql("UPDATE published SET destination = '/exchange/a%2Fb/c%2Fd'");
-    fixture.configure(shop, "", "sink = 'rabbitmq'\nrabbitmq.url = 'amqp://127.0.0.1:1'");
+fn djangos_routing_key_can_have_a_slash(site: &TableSite) {
+    let file = PresetFile::install(site, "django-outbox-pattern");
+    site.sql("UPDATE published SET destination = '/exchange/a%2Fb/c%2Fd'");
+    file.configure(site, "", "sink = 'rabbitmq'\nrabbitmq.url = 'amqp://127.0.0.1:1'");
 
     // The library stores STOMP destinations, which escape every slash in a name. postbox escapes only those of the exchange.
     // The check fails because no broker listens, but it still prints the sample message.
-    shop.check(3, &["destination: /exchanges/a%2Fb/c/d"]);
+    site.folder.check(3, &["destination: /exchanges/a%2Fb/c/d"]);
 }

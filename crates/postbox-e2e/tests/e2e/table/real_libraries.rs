@@ -7,10 +7,10 @@
 
 use crate::kafka;
 use crate::support::harness::{Folder, Running, until};
-use crate::support::postgres::fresh;
+use crate::support::site::{Server, Site};
 use crate::support::{lease, toolchains};
 use crate::table::messages;
-use postbox_testkit::services::{Kafka, PgVersion, Postgres};
+use postbox_testkit::services::Kafka;
 use serde_json::{Value, json};
 use std::process::Stdio;
 
@@ -30,15 +30,15 @@ struct Library {
 
 impl Library {
     fn build(preset: &'static str, build: &str, program: &'static str) -> Library {
-        let (folder, database) = fresh();
+        let site = Site::new(Server::Postgres);
         let source = format!("{}/tests/presets/{preset}", env!("CARGO_MANIFEST_DIR"));
-        toolchains::run(toolchains::shell(&format!("cp -R '{source}/.' .\n{build}")).current_dir(folder.path()));
+        toolchains::run(toolchains::shell(&format!("cp -R '{source}/.' .\n{build}")).current_dir(site.folder.path()));
 
         Library {
             preset,
-            folder: folder.env(lease::VARIABLE, lease::LONG),
+            folder: site.folder.env(lease::VARIABLE, lease::LONG),
             program,
-            environment: vec![("DATABASE_URL", Postgres::shared(PgVersion::installed()).url(&database))],
+            environment: vec![("DATABASE_URL", site.url)],
             stream: "sink = 'stdout'".into(),
         }
     }
@@ -77,7 +77,7 @@ impl Library {
         folder.ok(&["check"]);
 
         let relay = folder.leading_relay();
-        let status = || folder.json(&["status", "--json"])[0].take();
+        let status = || folder.status();
         until("no row is pending", || status()["pending"] == 0);
         assert_eq!(status()["dead"], 0, "{}", relay.stderr.text());
 

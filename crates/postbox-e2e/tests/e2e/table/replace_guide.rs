@@ -1,10 +1,10 @@
 //! Follows "Replace your own relay" with the page's own listings: from a hand-written loop to postbox, and back.
 
-use crate::kafka::{Reader, main_status, topic_name};
+use crate::kafka::{Reader, topic_name};
 use crate::manual::guide::listings;
 use crate::support::harness::{DEADLINE, until};
-use crate::support::postgres::{execute, fresh};
-use postbox_testkit::services::{Kafka, PgVersion, Postgres};
+use crate::support::site::{Server, Site};
+use postbox_testkit::services::Kafka;
 use rdkafka::ClientConfig;
 use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::message::{Headers, Message};
@@ -19,14 +19,14 @@ fn blocks<const N: usize>(language: &str) -> [&'static str; N] {
 }
 
 /// Writes one event for each number. The number is the payload's `total`, and also becomes the row's id.
-fn write(database: &str, aggregate_type: &str, totals: RangeInclusive<u64>) {
+fn write(site: &Site, aggregate_type: &str, totals: RangeInclusive<u64>) {
     let (first, last) = totals.into_inner();
     let sql = format!(
         "INSERT INTO outbox_events (aggregate_type, aggregate_id, event_type, payload)
          SELECT '{aggregate_type}', '42', 'changed', jsonb_build_object('total', n)
          FROM generate_series({first}, {last}) n"
     );
-    execute(database, &sql);
+    site.sql(&sql);
 }
 
 fn total(payload: &str) -> u64 {
@@ -34,19 +34,19 @@ fn total(payload: &str) -> u64 {
 }
 
 /// The relay that postbox replaces. Publishes until no row is pending, and returns what it sent.
-fn old_relay(database: &str) -> Vec<u64> {
+fn old_relay(site: &Site) -> Vec<u64> {
     let poll = "SELECT id, payload FROM outbox_events WHERE published_at IS NULL ORDER BY id LIMIT 4";
     let mut sent = Vec::new();
     loop {
-        let rows = execute(database, poll);
+        let rows = site.sql(poll);
         if rows.is_empty() {
             return sent;
         }
 
         for row in rows {
-            let [Some(id), Some(payload)] = &row[..] else { panic!("{row:?}") };
+            let [id, payload] = &row[..] else { panic!("{row:?}") };
             sent.push(total(payload));
-            execute(database, &format!("UPDATE outbox_events SET published_at = now() WHERE id = {id}"));
+            site.sql(&format!("UPDATE outbox_events SET published_at = now() WHERE id = {id}"));
         }
     }
 }
@@ -85,71 +85,70 @@ fn every_row_is_delivered_across_the_switch_and_back() {
     let [first_config, final_config] = blocks("toml");
     let [mapping, message] = blocks("text");
 
-    let (folder, database) = fresh();
+    let site = Site::new(Server::Postgres);
     let broker = Kafka::shared();
     let topic = topic_name();
-    let url = Postgres::shared(PgVersion::installed()).url(&database);
 
     let localize = |listing: &str| {
-        let listing = listing.replace("postgres://localhost/shop", &url);
+        let listing = listing.replace("postgres://localhost/shop", &site.url);
         listing.replace("localhost:9092", &broker.bootstrap()).replace("shop.events", &topic)
     };
-    let configure = |listing: &str| std::fs::write(folder.file("postbox.toml"), localize(listing)).unwrap();
+    let configure = |listing: &str| site.write_config(&localize(listing));
     let run = |command: &str| {
-        let ended = folder.shell(command);
+        let ended = site.folder.shell(command);
         assert_eq!(ended.code, Some(0), "{command}: {ended:?}");
         ended.stdout
     };
-    let pending = || execute(&database, count_pending)[0][0].clone().unwrap();
+    let pending = || site.value(count_pending);
 
     broker.create_topic(&topic, 3, &[]).unwrap();
-    execute(&database, create_table);
-    write(&database, "order", 1..=9);
-    assert_eq!(old_relay(&database), Vec::from_iter(1..=9));
+    site.sql(create_table);
+    write(&site, "order", 1..=9);
+    assert_eq!(old_relay(&site), Vec::from_iter(1..=9));
 
     // Steps 1 to 5 leave the rows to the old relay.
-    write(&database, "order", 10..=19);
+    write(&site, "order", 10..=19);
     configure(first_config);
     // This check fails until `postbox migrate` has created the side tables, so its exit code is ignored.
-    let checked = folder.shell(first_check).stdout;
+    let checked = site.folder.shell(first_check).stdout;
     assert_prints(&checked, mapping);
     assert!(checked.contains(create_index.trim_end().trim_end_matches(';')), "{checked}");
 
-    execute(&database, create_index);
+    site.sql(create_index);
     run(migrate);
     configure(final_config);
     let checked = run(second_check);
     assert_prints(&checked, &localize(message));
     // The check previews the message of row 10, which is the first pending one.
     assert!(checked.contains("message_id=10") && !checked.contains("no index"), "{checked}");
-    assert_eq!(old_relay(&database), Vec::from_iter(10..=19));
+    assert_eq!(old_relay(&site), Vec::from_iter(10..=19));
 
     // Steps 6 to 8. Rows are written while no relay runs, and while postbox runs.
-    write(&database, "order", 20..=29);
+    write(&site, "order", 20..=29);
     assert_eq!(start, "postbox relay\n");
-    let relay = folder.leading_relay();
-    write(&database, "order", 30..=39);
+    let relay = site.folder.leading_relay();
+    write(&site, "order", 30..=39);
     until("no row is pending", || pending() == "0");
     assert!(run(status).contains("main"));
 
     // Invoices have no route here, which makes them dead. One of the two is discarded.
     relay.stop();
     configure(&final_config.replace("{ topic", "{ aggregate_type = \"order\", topic"));
-    let relay = folder.leading_relay();
-    write(&database, "invoice", 40..=41);
-    until("both invoices are dead", || main_status(&folder)["dead"] == 2);
-    folder.ok(&["events", "discard", "41", "--yes"]);
+    let relay = site.folder.leading_relay();
+    write(&site, "invoice", 40..=41);
+    until("both invoices are dead", || site.folder.status()["dead"] == 2);
+    site.folder.ok(&["events", "discard", "41", "--yes"]);
 
     // The old relay takes over again.
     relay.stop();
-    write(&database, "order", 42..=49);
+    write(&site, "order", 42..=49);
     let listed = run(list);
     assert!(listed.contains(" dead ") && listed.contains(" discarded "), "{listed}");
     // Discarding row 41 has marked it as published. The dead row 40 is unmarked, so the old relay sends it.
-    assert_eq!(old_relay(&database), Vec::from_iter([40].into_iter().chain(42..=49)));
-    execute(&database, drop_side_tables);
-    write(&database, "order", 50..=50);
-    assert_eq!(old_relay(&database), [50]);
+    assert_eq!(old_relay(&site), Vec::from_iter([40].into_iter().chain(42..=49)));
+    site.sql(drop_side_tables);
+    write(&site, "order", 50..=50);
+    assert_eq!(old_relay(&site), [50]);
 
     // The test's old relay sends nothing to Kafka, so the topic has only what postbox sent.
     assert_eq!(Reader::new(&broker.bootstrap(), &topic).message_count(), 20);

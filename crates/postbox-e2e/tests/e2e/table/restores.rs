@@ -8,9 +8,10 @@
 //! source and for the stream.
 
 use super::keys::event_store;
-use super::{OUTBOX, Shop};
+use super::{OUTBOX, TableSite};
 use crate::relay::once::once;
 use crate::support::harness::{Folder, until};
+use crate::support::site::{Server, Site};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -65,9 +66,9 @@ pub(crate) fn shell(folder: &Folder, line: &str) {
     assert_eq!(ended.code, Some(0), "{ended:?}");
 }
 
-impl Shop {
+impl TableSite {
     fn mysql_login(&self) -> String {
-        format!("--no-defaults -h 127.0.0.1 -P {} -u root {}", MariaDb::shared().port(), self.database)
+        format!("--no-defaults -h 127.0.0.1 -P {} -u root {}", self.mysql().port(), self.database)
     }
 
     /// On MySQL, a table's creation time has whole seconds. A copy from the same second would look like the original.
@@ -77,7 +78,7 @@ impl Shop {
 
     /// Dumps one table, or else the database.
     fn dump(&self, table: Option<&str>) {
-        let command = if self.is_mysql {
+        let command = if self.server.is_mysql() {
             format!("mariadb-dump {} {}", self.mysql_login(), table.unwrap_or_default())
         } else {
             let only = table.map(|table| format!("-t {table}")).unwrap_or_default();
@@ -86,8 +87,8 @@ impl Shop {
         shell(&self.folder, &format!("{command} > dump.sql"));
     }
 
-    fn restore(&self, original: &Shop) {
-        let client = if self.is_mysql {
+    fn restore(&self, original: &TableSite) {
+        let client = if self.server.is_mysql() {
             self.wait_for_a_new_second();
             format!("mariadb {}", self.mysql_login())
         } else {
@@ -110,51 +111,51 @@ impl Shop {
     }
 }
 
-fn restore_twice(shop: &Shop) {
-    let mut consumer = shop.publish_around_a_dump(None);
+fn restore_twice(site: &TableSite) {
+    let mut consumer = site.publish_around_a_dump(None);
 
-    shop.restore(shop);
-    shop.insert("c1 c2 c3");
+    site.restore(site);
+    site.insert("c1 c2 c3");
     // A dump creates the indexes after its rows, which tells inherited rows from new ones. That must survive a new index.
-    if !shop.is_mysql {
-        shop.sql("REINDEX TABLE CONCURRENTLY outbox");
+    if !site.server.is_mysql() {
+        site.sql("REINDEX TABLE CONCURRENTLY outbox");
     }
     // `a3`, with the key 3, is pending again, and `c1` to `c3` are new. The replay adds `a1` and `a2`.
-    assert!(consumer.receive(&shop.folder, 4).contains("last_inherited_id=3"));
+    assert!(consumer.receive(&site.folder, 4).contains("last_inherited_id=3"));
 
-    consumer.replay(&shop.folder, 6);
+    consumer.replay(&site.folder, 6);
     // The key 4 was that of `b1`, and now belongs to `c1`. The id of `b1` must no longer lead to that row.
     for id in [consumer.ids["a3"].as_str(), consumer.ids["c1"].as_str(), "4"] {
-        assert_eq!(shop.state(id), "published");
+        assert_eq!(site.state(id), "published");
     }
-    assert_ne!(shop.folder.run(&["trace", &consumer.ids["b1"]]).code, Some(0));
+    assert_ne!(site.folder.run(&["trace", &consumer.ids["b1"]]).code, Some(0));
 
     // This time the relay starts before the application.
-    shop.restore(shop);
-    consumer.receive(&shop.folder, 1);
-    shop.insert("d1");
+    site.restore(site);
+    consumer.receive(&site.folder, 1);
+    site.insert("d1");
     // The previous run has recorded the restore, so this one does not report it again.
-    assert!(!consumer.receive(&shop.folder, 1).contains("last_inherited_id"));
-    assert_eq!(missing_after_the_dump(shop, &consumer), [consumer.ids["d1"].clone()]);
+    assert!(!consumer.receive(&site.folder, 1).contains("last_inherited_id"));
+    assert_eq!(missing_after_the_dump(site, &consumer), [consumer.ids["d1"].clone()]);
 }
 
 /// What `reconcile` misses in an inbox that has all events but `d1`.
-fn missing_after_the_dump(shop: &Shop, consumer: &Consumer) -> Vec<String> {
-    let inbox = crate::support::outbox::Outbox::sqlite();
+fn missing_after_the_dump(site: &TableSite, consumer: &Consumer) -> Vec<String> {
+    let inbox = Site::outbox(Server::Sqlite);
     inbox.folder.ok(&["migrate", "inbox"]);
     for (_, id) in consumer.ids.iter().filter(|(name, _)| *name != "d1") {
         inbox.sql(&format!("INSERT INTO postbox.inbox (event_id, consumer) VALUES ('{id}', 'billing')"));
     }
 
     let url = format!("sqlite:{}", inbox.folder.file("postbox.db").display());
-    let ended = shop.folder.run(&["reconcile", "--since", "1h", "--json", "--inbox", &url, "--consumer", "billing"]);
+    let ended = site.folder.run(&["reconcile", "--since", "1h", "--json", "--inbox", &url, "--consumer", "billing"]);
     let report: Value = ended.stdout.parse().unwrap();
     report["missing"].as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap().into()).collect()
 }
 
-fn a_database_is_restored_twice(shop: &Shop) {
-    shop.install("", "");
-    restore_twice(shop);
+fn a_database_is_restored_twice(site: &TableSite) {
+    site.install("", "");
+    restore_twice(site);
 }
 
 #[test]
@@ -162,43 +163,43 @@ fn an_event_store_is_restored_twice() {
     restore_twice(&event_store(""));
 }
 
-fn a_dump_from_before_the_first_relay_is_noticed(shop: &Shop) {
+fn a_dump_from_before_the_first_relay_is_noticed(site: &TableSite) {
     let mut consumer = Consumer::default();
-    shop.install("", "");
-    shop.dump(None);
-    shop.insert("a1");
-    consumer.receive(&shop.folder, 1);
+    site.install("", "");
+    site.dump(None);
+    site.insert("a1");
+    consumer.receive(&site.folder, 1);
 
-    shop.restore(shop);
-    shop.insert("b1");
-    consumer.receive(&shop.folder, 1);
+    site.restore(site);
+    site.insert("b1");
+    consumer.receive(&site.folder, 1);
 }
 
-fn a_dump_is_restored_beside_its_original(shop: &Shop) {
-    shop.install("", "");
-    let mut consumer = shop.publish_around_a_dump(None);
+fn a_dump_is_restored_beside_its_original(site: &TableSite) {
+    site.install("", "");
+    let mut consumer = site.publish_around_a_dump(None);
 
     // On MySQL, the database's name is part of the table's, so the copy needs a server of its own to keep it.
-    let server = if shop.is_mysql {
-        shop.wait_for_a_new_second();
+    let server = if site.server.is_mysql() {
+        site.wait_for_a_new_second();
         Some(MariaDb::start().unwrap())
     } else {
         None
     };
     let folder = match &server {
         Some(server) => {
-            let name = &shop.database;
-            let dump = std::fs::read_to_string(shop.folder.file("dump.sql")).unwrap();
+            let name = &site.database;
+            let dump = std::fs::read_to_string(site.folder.file("dump.sql")).unwrap();
             server.run("root", &format!("CREATE DATABASE {name}; USE {name};\n{dump}")).unwrap();
             server.run("root", &format!("USE {name}; {}", insert("c", 1))).unwrap();
             Folder::with_config(CONFIG).env("DATABASE_URL", &server.url(name)).env("POSTBOX__SOURCE__SCHEMA", name)
         }
         None => {
-            let copy = Shop::postgres();
+            let copy = TableSite::new(Server::Postgres);
             copy.configure("", "");
-            copy.restore(shop);
+            copy.restore(site);
             copy.insert("c1");
-            copy.folder
+            copy.site.folder
         }
     };
 
@@ -207,22 +208,22 @@ fn a_dump_is_restored_beside_its_original(shop: &Shop) {
     consumer.replay(&folder, 4);
 }
 
-fn restore_only_the_table(shop: &Shop, pending: usize) {
-    let mut consumer = shop.publish_around_a_dump(Some("outbox"));
-    shop.restore(shop);
-    shop.insert("c1 c2 c3");
+fn restore_only_the_table(site: &TableSite, pending: usize) {
+    let mut consumer = site.publish_around_a_dump(Some("outbox"));
+    site.restore(site);
+    site.insert("c1 c2 c3");
 
     // `postbox check` must exit with code 3 and give this hint.
-    shop.check(3, &["postbox rebase"]);
-    shop.folder.ok(&["rebase", "--yes"]);
-    consumer.receive(&shop.folder, pending);
-    consumer.replay(&shop.folder, 6);
+    site.folder.check(3, &["postbox rebase"]);
+    site.folder.ok(&["rebase", "--yes"]);
+    consumer.receive(&site.folder, pending);
+    consumer.replay(&site.folder, 6);
 }
 
-fn a_table_is_restored_without_its_side_tables(shop: &Shop) {
-    shop.install("", "");
+fn a_table_is_restored_without_its_side_tables(site: &TableSite) {
+    site.install("", "");
     // The done marker shows `a3` as pending again, besides `c1` to `c3`.
-    restore_only_the_table(shop, 4);
+    restore_only_the_table(site, 4);
 }
 
 #[test]
@@ -230,40 +231,40 @@ fn an_event_store_is_restored_without_its_side_tables() {
     restore_only_the_table(&event_store(""), 3);
 }
 
-fn a_table_that_deletes_its_rows_is_restored(shop: &Shop) {
-    shop.install("done = 'delete'\npending = 'true'", "");
-    let mut consumer = shop.publish_around_a_dump(None);
+fn a_table_that_deletes_its_rows_is_restored(site: &TableSite) {
+    site.install("done = 'delete'\npending = 'true'", "");
+    let mut consumer = site.publish_around_a_dump(None);
 
-    shop.restore(shop);
-    shop.insert("c1");
-    consumer.receive(&shop.folder, 2);
+    site.restore(site);
+    site.insert("c1");
+    consumer.receive(&site.folder, 2);
 }
 
-fn a_rebase_leaves_the_ids_of_another_table(shop: &Shop) {
+fn a_rebase_leaves_the_ids_of_another_table(site: &TableSite) {
     let mut consumer = Consumer::default();
     let other = CONFIG.replace("outbox", "bills").replace("main", "bills");
-    shop.install("", "");
-    shop.insert("a1");
-    consumer.receive(&shop.folder, 1);
+    site.install("", "");
+    site.insert("a1");
+    consumer.receive(&site.folder, 1);
 
-    shop.sql(&format!("{OUTBOX}; {}", insert("x", 1)).replace("outbox", "bills"));
-    shop.write_config(&other);
-    consumer.receive(&shop.folder, 1);
+    site.sql(&format!("{OUTBOX}; {}", insert("x", 1)).replace("outbox", "bills"));
+    site.write_config(&other);
+    consumer.receive(&site.folder, 1);
 
-    shop.configure("", "");
-    shop.sql(if shop.is_mysql { "TRUNCATE outbox" } else { "TRUNCATE outbox RESTART IDENTITY" });
-    shop.insert("b1");
-    shop.folder.ok(&["rebase", "--yes"]);
-    consumer.receive(&shop.folder, 1);
+    site.configure("", "");
+    site.sql(if site.server.is_mysql() { "TRUNCATE outbox" } else { "TRUNCATE outbox RESTART IDENTITY" });
+    site.insert("b1");
+    site.folder.ok(&["rebase", "--yes"]);
+    consumer.receive(&site.folder, 1);
 
-    shop.write_config(&other);
-    consumer.replay(&shop.folder, 1);
+    site.write_config(&other);
+    consumer.replay(&site.folder, 1);
 
     // The namespaces also outlive the streams.
-    shop.sql(if shop.is_mysql { "DROP TABLE table_lease" } else { "DROP TABLE postbox.table_lease" });
-    shop.folder.ok(&["repair", "--yes"]);
-    shop.sql("UPDATE bills SET published_at = NULL");
-    consumer.receive(&shop.folder, 1);
+    site.sql(if site.server.is_mysql() { "DROP TABLE table_lease" } else { "DROP TABLE postbox.table_lease" });
+    site.folder.ok(&["repair", "--yes"]);
+    site.sql("UPDATE bills SET published_at = NULL");
+    consumer.receive(&site.folder, 1);
 }
 
 const CONFIG: &str = "source.type = 'table'\nsource.table.name = 'outbox'\nstream.main.sink = 'stdout'";

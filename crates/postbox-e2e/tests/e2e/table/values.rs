@@ -4,8 +4,9 @@
 //! with the aggregate `a` and the payload 1. `names(relay, n)` waits for n printed events, and lists them that way.
 //! `install` takes further TOML keys for the source and for the stream.
 
-use super::{Shop, messages, names};
+use super::{TableSite, messages, names};
 use crate::support::harness::until;
+use crate::support::site::Server;
 use serde_json::json;
 
 on_both_servers! {
@@ -17,102 +18,102 @@ on_both_servers! {
 
 #[test]
 fn a_payload_that_becomes_binary_is_sent_as_its_bytes() {
-    let shop = Shop::postgres();
-    shop.install("", "");
-    shop.sql("CREATE DOMAIN bytes AS bytea; CREATE DOMAIN more_bytes AS bytes");
-    let relay = shop.folder.leading_relay();
+    let site = TableSite::new(Server::Postgres);
+    site.install("", "");
+    site.sql("CREATE DOMAIN bytes AS bytea; CREATE DOMAIN more_bytes AS bytes");
+    let relay = site.folder.leading_relay();
 
     // The column changes under a running relay, first to `bytea` and then to a nested domain over it. Read as text, the
     // payload would arrive as `\x7b7d`.
     for (n, change) in ["bytea USING convert_to(payload::text, 'UTF8')", "more_bytes"].into_iter().enumerate() {
-        shop.sql(&format!("ALTER TABLE outbox ALTER payload TYPE {change}"));
-        shop.sql(
+        site.sql(&format!("ALTER TABLE outbox ALTER payload TYPE {change}"));
+        site.sql(
             "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', 'a', 'e', '{}')",
         );
         assert_eq!(messages(&relay, n + 1)[n]["payload"], json!({}));
-        shop.wait_for_status("pending", 0);
+        site.wait_for_status("pending", 0);
     }
 }
 
 /// For the unclosed JSON of the first row, `json_extract` can return NULL, which must not pass for an absent payload.
 #[test]
 fn broken_json_in_a_mysql_expression_is_dead_and_no_tombstone() {
-    let shop = Shop::mysql();
-    shop.install("payload = \"json_extract(envelope, '$.data')\"", "");
-    shop.sql(
+    let site = TableSite::new(Server::MySql);
+    site.install("payload = \"json_extract(envelope, '$.data')\"", "");
+    site.sql(
         "ALTER TABLE outbox ADD envelope text;
          INSERT INTO outbox (aggregate_type, aggregate_id, event_type, envelope)
          VALUES ('order', 'a', 'e', '{\"data\": 1'), ('order', 'b', 'e', '{\"data\": 2}')",
     );
 
-    let relay = shop.folder.leading_relay();
-    shop.wait_for_status("dead", 1);
+    let relay = site.folder.leading_relay();
+    site.wait_for_status("dead", 1);
     assert_eq!(names(&relay, 1), "b2");
 }
 
-fn a_row_that_cannot_be_marked_holds_only_its_aggregate(shop: &Shop) {
-    shop.install("", "");
-    shop.insert("a1 b1 a2 c1 b2");
+fn a_row_that_cannot_be_marked_holds_only_its_aggregate(site: &TableSite) {
+    site.install("", "");
+    site.insert("a1 b1 a2 c1 b2");
     // The first row becomes `a7`, so that a constraint can single it out. With `NOT VALID`, PostgreSQL accepts the existing
     // row but refuses each update of it. MySQL checks existing rows, so its constraint must allow the unmarked one.
-    shop.sql("UPDATE outbox SET payload = '7' WHERE id = 1");
-    let forbid_marking = if shop.is_mysql {
+    site.sql("UPDATE outbox SET payload = '7' WHERE id = 1");
+    let forbid_marking = if site.server.is_mysql() {
         "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (CAST(payload AS char) <> '7' OR published_at IS NULL)"
     } else {
         "ALTER TABLE outbox ADD CONSTRAINT fresh CHECK (payload <> '7') NOT VALID"
     };
-    shop.sql(forbid_marking);
+    site.sql(forbid_marking);
 
-    let relay = shop.folder.leading_relay();
+    let relay = site.folder.leading_relay();
     assert_eq!(names(&relay, 3), "b1 c1 b2");
-    shop.wait_for_status("waiting", 1);
-    let status = shop.folder.ok(&["status"]).stdout;
+    site.wait_for_status("waiting", 1);
+    let status = site.folder.ok(&["status"]).stdout;
     assert!(status.contains("with id = 1 cannot be marked") && status.contains("fresh"), "{status}");
 
-    shop.sql("ALTER TABLE outbox DROP CONSTRAINT fresh");
+    site.sql("ALTER TABLE outbox DROP CONSTRAINT fresh");
     assert_eq!(names(&relay, 5), "b1 c1 b2 a7 a2");
 }
 
 /// `UTC-5` means five hours behind UTC, although the POSIX notation that PostgreSQL follows reads it as five hours ahead.
-fn an_offset_from_utc_has_its_usual_sign(shop: &Shop) {
-    let column = if shop.is_mysql { "datetime" } else { "timestamp" };
-    let utc = if shop.is_mysql { "utc_timestamp()" } else { "(now() AT TIME ZONE 'UTC')" };
-    shop.install("time_zone = 'UTC-5'", "");
-    shop.sql(&format!("ALTER TABLE outbox ADD available_at {column} NULL"));
-    shop.insert("a1 b1");
+fn an_offset_from_utc_has_its_usual_sign(site: &TableSite) {
+    let column = if site.server.is_mysql() { "datetime" } else { "timestamp" };
+    let utc = if site.server.is_mysql() { "utc_timestamp()" } else { "(now() AT TIME ZONE 'UTC')" };
+    site.install("time_zone = 'UTC-5'", "");
+    site.sql(&format!("ALTER TABLE outbox ADD available_at {column} NULL"));
+    site.insert("a1 b1");
 
     // Five hours behind UTC, the first time is in an hour, and the second was an hour ago.
-    shop.sql(&format!("UPDATE outbox SET available_at = {utc} - INTERVAL '4' HOUR WHERE id = 1"));
-    shop.sql(&format!("UPDATE outbox SET available_at = {utc} - INTERVAL '6' HOUR WHERE id = 2"));
+    site.sql(&format!("UPDATE outbox SET available_at = {utc} - INTERVAL '4' HOUR WHERE id = 1"));
+    site.sql(&format!("UPDATE outbox SET available_at = {utc} - INTERVAL '6' HOUR WHERE id = 2"));
 
-    let relay = shop.folder.leading_relay();
-    shop.wait_for_status("delayed", 1);
+    let relay = site.folder.leading_relay();
+    site.wait_for_status("delayed", 1);
     assert_eq!(names(&relay, 1), "b1");
 }
 
 /// Go writes `0001-01-01` for an unset time, so such a row may never have been sent. `postbox check` warns and suggests a
 /// `pending` condition, but exits with 0. Retention must keep the row.
-fn a_zero_time_is_not_a_publication(shop: &Shop) {
-    shop.install("delete_after = '1h'", "");
-    shop.insert("a1 b1");
-    shop.sql("UPDATE outbox SET published_at = '0001-01-01' WHERE id = 1");
-    shop.sql("UPDATE outbox SET published_at = '2020-01-01' WHERE id = 2");
-    shop.check(0, &["zero time in published_at", "pending ="]);
+fn a_zero_time_is_not_a_publication(site: &TableSite) {
+    site.install("delete_after = '1h'", "");
+    site.insert("a1 b1");
+    site.sql("UPDATE outbox SET published_at = '0001-01-01' WHERE id = 1");
+    site.sql("UPDATE outbox SET published_at = '2020-01-01' WHERE id = 2");
+    site.folder.check(0, &["zero time in published_at", "pending ="]);
 
-    let _relay = shop.folder.leading_relay();
-    until("retention has run", || shop.sql("SELECT count(*) FROM outbox WHERE id = 2") == "0");
-    assert_eq!(shop.sql("SELECT count(*) FROM outbox"), "1");
+    let _relay = site.folder.leading_relay();
+    until("retention has run", || site.sql("SELECT count(*) FROM outbox WHERE id = 2") == "0");
+    assert_eq!(site.sql("SELECT count(*) FROM outbox"), "1");
 }
 
-fn a_rows_headers_do_not_replace_ours(shop: &Shop) {
-    shop.install("", "");
-    shop.insert("a1");
+fn a_rows_headers_do_not_replace_ours(site: &TableSite) {
+    site.install("", "");
+    site.insert("a1");
     let row_headers = json!({
         "Event-Id": "cause", "event_type": "Placed", "aggregate_type": "order", "replay": true, "outbox_id": 9, "ce_id": "x",
     });
-    shop.sql(&format!("UPDATE outbox SET headers = '{row_headers}'"));
+    site.sql(&format!("UPDATE outbox SET headers = '{row_headers}'"));
 
-    let message = shop.relay_once(1).remove(0);
+    let message = site.relay_once(1).remove(0);
     // A header that collides with ours, ignoring case and `-` for `_`, gets the prefix `row_`. It is omitted if its value
     // is the same, as for `aggregate_type`. `replay` is always renamed. `ce_id` stays, because this envelope lacks it.
     let expected = json!({

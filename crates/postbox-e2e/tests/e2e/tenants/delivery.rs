@@ -219,7 +219,7 @@ fn an_event_store_can_be_in_each_schema() {
 #[test]
 fn mysql_tenants_do_not_share_the_default_schema() {
     let platform = Platform::new(Layout::MySql);
-    let main = &platform.main;
+    let main = &platform.site.database;
     let config = format!("source.schema = '{main}'\ntenants.query = 'SELECT name FROM tenant'");
     std::fs::write(platform.folder.file("postbox.toml"), config).unwrap();
     platform.list("a");

@@ -8,6 +8,7 @@
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::until;
+use crate::support::site::Site;
 use crate::webhook::serve;
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
@@ -226,7 +227,7 @@ fn retention_does_not_wait_for_the_next_event() {
     platform.configure("", "[source]\nretention = '16s'");
     platform.add(&["a"]);
 
-    let main = platform.main.clone();
+    let main = platform.site.database.clone();
     let long_transaction = std::thread::spawn(move || {
         let server = Postgres::shared(PgVersion::installed());
         drop(server.execute(&main, "SELECT pg_current_xact_id(), pg_sleep(600)"));
@@ -326,7 +327,7 @@ fn an_event_of_a_long_transaction_wakes_its_tenant() {
             DO $$ BEGIN
               WHILE NOT EXISTS (SELECT FROM pg_tables WHERE tablename = 'go') LOOP PERFORM pg_sleep(0.05); END LOOP;
             END $$";
-        crate::support::postgres::execute(&database, write)
+        Site::existing(&database).sql(write)
     });
     let is_open = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND backend_xid IS NOT NULL";
     until("the transaction has its event", || platform.sql(is_open) == "1");

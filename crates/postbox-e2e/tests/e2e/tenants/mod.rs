@@ -45,8 +45,7 @@ mod slow_sends;
 
 use crate::support::harness::{Folder, Running};
 use crate::support::lease;
-use crate::support::postgres::{execute, fresh};
-use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
+use crate::support::site::{Server, Site, extends_site};
 use serde_json::Value;
 
 #[derive(Clone, Copy, PartialEq)]
@@ -61,24 +60,21 @@ enum Layout {
 
 /// A service with tenants, which a query lists.
 struct Platform {
-    folder: Folder,
+    /// Its database is the main one, with the table `tenant`. Its name is also the prefix of the tenants' databases.
+    site: Site,
     layout: Layout,
-    /// The database with the table `tenant`. Its name is also the prefix of the tenants' databases.
-    main: String,
 }
+
+extends_site!(Platform);
 
 impl Platform {
     fn new(layout: Layout) -> Platform {
-        let (folder, main) = match layout {
-            Layout::Databases | Layout::Schemas => fresh(),
-            Layout::MySql => {
-                let main = MariaDb::shared().create_database();
-                (Folder::new().env("DATABASE_URL", &MariaDb::shared().url(&main)), main)
-            }
-        };
+        let mut site = Site::new(if layout == Layout::MySql { Server::MySql } else { Server::Postgres });
+        // The file names each tenant's schema, so commands get none from their environment. This lease outlasts every
+        // deadline, so a test fails if a relay has to wait for a lease to expire.
+        site.folder = Folder::new().env("DATABASE_URL", &site.url).env(lease::VARIABLE, lease::LONG);
 
-        // This lease outlasts every deadline, so a test fails if a relay has to wait for a lease to expire.
-        let platform = Platform { folder: folder.env(lease::VARIABLE, lease::LONG), layout, main };
+        let platform = Platform { site, layout };
         platform.sql("CREATE TABLE tenant (name varchar(100))");
         platform.configure("", "");
         platform
@@ -90,9 +86,9 @@ impl Platform {
         // `{tenant}` stays in the file as a placeholder, which postbox replaces with each tenant's name.
         let database = self.database("{tenant}");
         let location = match self.layout {
-            Layout::Databases => format!("url = '{}'", Postgres::shared(PgVersion::installed()).url(&database)),
+            Layout::Databases => format!("url = '{}'", self.postgres().url(&database)),
             Layout::Schemas => "schema = '{tenant}'".into(),
-            Layout::MySql => format!("url = '{}'\nschema = '{database}'", MariaDb::shared().url(&database)),
+            Layout::MySql => format!("url = '{}'\nschema = '{database}'", self.mysql().url(&database)),
         };
         let stream = if rest.contains("[stream.main]") { "" } else { "[stream.main]\nsink = 'stdout'" };
 
@@ -100,16 +96,17 @@ impl Platform {
             "[tenants]\nquery = 'SELECT name FROM tenant'\nrefresh_interval = '200ms'\nprobe_interval = '300ms'\n\
              {location}\n{tenants}\n{stream}\n{rest}"
         );
-        std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
+        self.write_config(&text);
     }
 
     fn database(&self, tenant: &str) -> String {
-        if self.layout == Layout::Schemas { self.main.clone() } else { format!("{}_{tenant}", self.main) }
+        let main = &self.site.database;
+        if self.layout == Layout::Schemas { main.clone() } else { format!("{main}_{tenant}") }
     }
 
     /// Runs SQL in the main database, and returns the first cell.
     fn sql(&self, sql: &str) -> String {
-        self.run_in(&self.main, sql)
+        self.run_in(&self.site.database, sql)
     }
 
     /// Runs SQL in a tenant's database. `SCHEMA` stands for the schema with postbox's tables.
@@ -124,12 +121,18 @@ impl Platform {
 
     fn run_in(&self, database: &str, sql: &str) -> String {
         if self.layout != Layout::MySql {
-            return execute(database, sql).first().and_then(|row| row[0].clone()).unwrap_or_default();
+            return self
+                .postgres()
+                .execute(database, sql)
+                .unwrap()
+                .first()
+                .and_then(|row| row[0].clone())
+                .unwrap_or_default();
         }
 
         // These modes make MySQL read quotes and backslashes as PostgreSQL does, so that the same SQL works on both.
         let settings = "SET NAMES utf8mb4, time_zone = '+00:00', sql_mode = 'ANSI_QUOTES,NO_BACKSLASH_ESCAPES'";
-        let output = MariaDb::shared().run("root", &format!("{settings};\nUSE `{database}`;\n{sql}")).unwrap();
+        let output = self.mysql().run("root", &format!("{settings};\nUSE `{database}`;\n{sql}")).unwrap();
         output.split(['\t', '\n']).next().unwrap().to_owned()
     }
 
@@ -168,7 +171,7 @@ impl Platform {
             "SELECT count(*)
              FROM pg_stat_activity
              WHERE datname LIKE '{}\\_%' AND application_name NOT IN ('', 'postbox probe')",
-            self.main
+            self.site.database
         );
         self.sql(&count).parse().unwrap()
     }

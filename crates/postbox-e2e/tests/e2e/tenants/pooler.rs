@@ -3,7 +3,7 @@
 
 use super::{Layout, Platform, delivered};
 use crate::support::harness::until;
-use postbox_testkit::services::{PgBouncer, PgVersion, Postgres};
+use postbox_testkit::services::PgBouncer;
 
 const TENANTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 const BUDGET: usize = 8;
@@ -11,13 +11,13 @@ const BUDGET: usize = 8;
 impl Platform {
     /// Puts a pooler in session mode in front of the tenants. `users` is the section `[users]` of its configuration.
     fn behind_pooler(self, users: &str) -> (Platform, PgBouncer) {
-        let port = Postgres::shared(PgVersion::installed()).port();
+        let port = self.postgres().port();
         let settings = format!("auth_type = trust\n[databases]\n* = host=127.0.0.1 port={port}\n[users]\n{users}\n");
         let pooler = PgBouncer::start_with_settings(port, "session", &settings).unwrap();
 
         // The relay replaces `{tenant}`. Each tenant's database is named after the main one, as in `MAIN_a`.
         let url = pooler.url(&self.database("{tenant}"));
-        (Platform { folder: self.folder.env("POSTBOX__TENANTS__URL", &url), ..self }, pooler)
+        (Platform { site: self.site.env("POSTBOX__TENANTS__URL", &url), ..self }, pooler)
     }
 
     /// Counts the server's connections to the tenants' databases, including a pooler's idle ones.
@@ -26,7 +26,7 @@ impl Platform {
             "SELECT count(*)
              FROM pg_stat_activity
              WHERE datname LIKE '{}\\_%' AND backend_type = 'client backend'",
-            self.main
+            self.site.database
         );
         self.sql(&count).parse().unwrap()
     }

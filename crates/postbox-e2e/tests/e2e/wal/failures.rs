@@ -6,7 +6,7 @@
 //! dead. `wait_for_slot` waits until the replication slot has passed all WAL so far. `install` takes further TOML keys for
 //! the source and for the stream.
 
-use super::Shop;
+use super::WalSite;
 use crate::commands::on_call;
 use crate::monitoring::{address, metrics};
 use crate::support::harness::{DEADLINE, until};
@@ -18,36 +18,36 @@ use std::net::{Ipv4Addr, TcpListener};
 
 #[test]
 fn a_failed_event_is_stored_in_full() {
-    let shop = Shop::new();
+    let site = WalSite::new();
     // `receiver` starts a webhook server, and replaces `URL` with its address.
     let (stream, requests) = receiver("dead = 'block'\ndead_topic = 'URL/dead'\nretry = { base = '10ms' }");
-    shop.install("", &stream);
-    let relay = shop.folder.leading_relay();
+    site.install("", &stream);
+    let relay = site.folder.leading_relay();
 
-    shop.publish("a13 a2 b1");
+    site.publish("a13 a2 b1");
     // The four requests are two attempts of `a13`, its dead letter, and `b1`. `a2` is blocked behind the dead event.
     let received = Vec::from_iter((0..4).map(|_| requests.recv_timeout(DEADLINE).unwrap()));
     assert!(received.iter().any(|(head, body)| head.starts_with("post /dead") && body == "13"), "{received:?}");
 
-    shop.wait_for_slot();
+    site.wait_for_slot();
     relay.stop();
-    let status = shop.status();
+    let status = site.folder.status();
     assert!(status["dead"] == 1 && status["waiting"] == 1 && status["pending"] == 0, "{status}");
 
-    let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
+    let dead = site.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
     let id = dead["event_id"].as_str().unwrap();
-    assert_eq!(shop.folder.json(&["events", "show", id, "--json"])["payload"], "13");
+    assert_eq!(site.folder.json(&["events", "show", id, "--json"])["payload"], "13");
 
     // The stream now prints its events. The rows are deleted and the slot has passed them, so only the copies remain.
-    shop.configure("", "dead = 'block'");
-    shop.folder.ok(&["events", "retry", id, "--yes"]);
-    shop.expect(&shop.folder.leading_relay(), "a13 a2");
-    until("the copy is marked", || shop.folder.json(&["trace", id, "--json"])[0]["state"] == "published");
+    site.configure("", "dead = 'block'");
+    site.folder.ok(&["events", "retry", id, "--yes"]);
+    site.expect(&site.folder.leading_relay(), "a13 a2");
+    until("the copy is marked", || site.folder.json(&["trace", id, "--json"])[0]["state"] == "published");
 }
 
 /// Inserts the events `first..=last` of one aggregate, each with 10 kB that do not compress.
-fn publish_large(shop: &Shop, first: u32, last: u32) {
-    shop.sql(&format!(
+fn publish_large(site: &WalSite, first: u32, last: u32) {
+    site.sql(&format!(
         "INSERT INTO outbox
          SELECT gen_random_uuid(), 'order', 'a', 'placed',
                 jsonb_build_array(n, (SELECT string_agg(md5(n || '/' || m), '') FROM generate_series(1, 320) m))
@@ -80,22 +80,22 @@ fn receive_through(port: u16, last: u64) {
 
 #[test]
 fn an_outage_moves_events_into_the_spool_full_tier() {
-    let shop = Shop::new();
+    let site = WalSite::new();
     let port = free_port().unwrap();
     let stream = webhook_keys(&format!("http://127.0.0.1:{port}")) + "[relay]\nevents_max = 20";
     // The relay spools once it is `wal_bytes_max` behind. Each round below writes about 2 MB, and far more events than the
     // 20 that may be in flight.
-    shop.install("wal_bytes_max = '1MB'", &stream);
-    let relay = shop.folder.leading_relay();
-    let reader = shop.sql("SELECT active_pid FROM pg_replication_slots");
+    site.install("wal_bytes_max = '1MB'", &stream);
+    let relay = site.folder.leading_relay();
+    let reader = site.value("SELECT active_pid FROM pg_replication_slots");
 
     for round in 0..2 {
-        publish_large(&shop, round * 200 + 1, round * 200 + 200);
-        shop.wait_for_slot();
+        publish_large(&site, round * 200 + 1, round * 200 + 200);
+        site.wait_for_slot();
     }
-    assert_eq!(shop.sql("SELECT active_pid FROM pg_replication_slots"), reader, "the connection must stay alive");
+    assert_eq!(site.value("SELECT active_pid FROM pg_replication_slots"), reader, "the connection must stay alive");
 
-    let status = shop.status();
+    let status = site.folder.status();
     let address = address(&relay);
     assert!(status["oldest_unpublished_s"].as_f64() > Some(0.0), "{status}");
     assert!(status["slot"]["spool_bytes"].as_u64() > Some(0), "{status}");
@@ -107,42 +107,42 @@ fn an_outage_moves_events_into_the_spool_full_tier() {
 
     // The next relay must send the spooled events before the newer ones. The last ten are too small to start spooling.
     relay.signal("KILL");
-    publish_large(&shop, 401, 600);
-    let _relay = shop.folder.leading_relay();
-    shop.wait_for_slot();
+    publish_large(&site, 401, 600);
+    let _relay = site.folder.leading_relay();
+    site.wait_for_slot();
 
-    publish_large(&shop, 601, 610);
+    publish_large(&site, 601, 610);
     receive_through(port, 610);
-    shop.wait_for_sql("SELECT count(*) FROM postbox.wal_event WHERE published_at IS NULL", "0");
+    site.wait_for_sql("SELECT count(*) FROM postbox.wal_event WHERE published_at IS NULL", "0");
 }
 
 #[test]
 fn a_full_spool_lets_the_slot_grow_and_loses_nothing() {
-    let shop = Shop::new();
+    let site = WalSite::new();
     let port = free_port().unwrap();
     let stream = webhook_keys(&format!("http://127.0.0.1:{port}")) + "[relay]\nevents_max = 20";
-    shop.install("wal_bytes_max = '1MB'\nspool_bytes_max = '1MB'", &stream);
-    let relay = shop.folder.leading_relay();
+    site.install("wal_bytes_max = '1MB'\nspool_bytes_max = '1MB'", &stream);
+    let relay = site.folder.leading_relay();
 
-    publish_large(&shop, 1, 400);
+    publish_large(&site, 1, 400);
     relay.stderr.wait_for("the spool is full");
     // The events have about 4 MB. The spool may overshoot its limit of 1 MB, but must stop well short of that.
-    assert!(shop.status()["slot"]["spool_bytes"].as_u64() < Some(2 << 20));
+    assert!(site.folder.status()["slot"]["spool_bytes"].as_u64() < Some(2 << 20));
     receive_through(port, 400);
 }
 
 #[test]
 fn an_operator_finds_and_repairs_an_event() {
     // The scenario pauses the stream, which takes effect only at the next lease renewal.
-    let shop = Shop::new().with_short_lease();
+    let site = WalSite::new().with_short_lease();
     let receiver = on_call::Receiver::start();
-    shop.sql(&format!("{}; ALTER TABLE outbox ADD headers jsonb", super::OUTBOX));
-    shop.configure("", &receiver.stream_keys());
-    shop.folder.ok(&["migrate"]);
+    site.sql(&format!("{}; ALTER TABLE outbox ADD headers jsonb", super::OUTBOX));
+    site.configure("", &receiver.stream_keys());
+    site.folder.ok(&["migrate"]);
 
     // The shared scenario asserts that commands find and retry dead events. The closure writes an event for it.
-    on_call::play(&shop.folder, &receiver, |aggregate, payload, correlation_id| {
+    on_call::play(&site.folder, &receiver, |aggregate, payload, correlation_id| {
         let row = on_call::row(aggregate, payload, correlation_id);
-        shop.sql(&format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers) VALUES {row}"));
+        site.sql(&format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload, headers) VALUES {row}"));
     });
 }

@@ -6,7 +6,7 @@
 //! the source and for the stream. `check` asserts the exit code of `postbox check` (3 for a problem) and words in its
 //! output.
 
-use super::{OUTBOX, Shop, insert};
+use super::{OUTBOX, WalSite, insert};
 use crate::table::{messages, names};
 use postbox_testkit::services::PgVersion;
 use serde_json::json;
@@ -14,37 +14,37 @@ use serde_json::json;
 #[test]
 fn existing_rows_come_first_and_then_commit_order() {
     for version in PgVersion::SUPPORTED.into_iter().filter(PgVersion::is_in_tier) {
-        let shop = Shop::on(version, "max_slot_wal_keep_size=1GB");
-        shop.install("", "");
-        shop.sql(&insert("a1 a2"));
-        shop.sql(&insert("a3"));
-        shop.check(0, &["aggregate_id = aggregateid", "commit order", "the relay will create it", "key: a"]);
+        let site = WalSite::on(version, "max_slot_wal_keep_size=1GB");
+        site.install("", "");
+        site.sql(&insert("a1 a2"));
+        site.sql(&insert("a3"));
+        site.folder.check(0, &["aggregate_id = aggregateid", "commit order", "the relay will create it", "key: a"]);
 
-        let relay = shop.folder.leading_relay();
+        let relay = site.folder.leading_relay();
         // `a5` is inserted before `a4`, but commits after it. The payload 9 marks the changes that must not be sent.
-        shop.sql(&format!("BEGIN; {}; PREPARE TRANSACTION 'late'", insert("a5")));
-        shop.sql(&format!("BEGIN; {}; ROLLBACK", insert("a9")));
-        shop.sql(&format!("BEGIN; {}; SAVEPOINT s; {}; ROLLBACK TO s; COMMIT", insert("a4"), insert("a9")));
-        shop.sql("COMMIT PREPARED 'late'");
-        shop.sql("UPDATE outbox SET payload = '9'");
-        shop.publish("a6");
+        site.sql(&format!("BEGIN; {}; PREPARE TRANSACTION 'late'", insert("a5")));
+        site.sql(&format!("BEGIN; {}; ROLLBACK", insert("a9")));
+        site.sql(&format!("BEGIN; {}; SAVEPOINT s; {}; ROLLBACK TO s; COMMIT", insert("a4"), insert("a9")));
+        site.sql("COMMIT PREPARED 'late'");
+        site.sql("UPDATE outbox SET payload = '9'");
+        site.publish("a6");
 
-        shop.expect(&relay, "a1 a2 a3 a4 a5 a6");
-        shop.check(0, &["intact"]);
+        site.expect(&relay, "a1 a2 a3 a4 a5 a6");
+        site.folder.check(0, &["intact"]);
         relay.stop();
 
-        shop.publish("a7");
-        shop.expect(&shop.folder.leading_relay(), "a7");
+        site.publish("a7");
+        site.expect(&site.folder.leading_relay(), "a7");
     }
 }
 
 #[test]
 fn existing_rows_are_copied_within_events_max() {
-    let shop = Shop::new();
-    shop.install("", "[relay]\nevents_max = 20");
-    shop.sql("INSERT INTO outbox SELECT gen_random_uuid(), 'order', n, 'placed', '1' FROM generate_series(1, 200) n");
+    let site = WalSite::new();
+    site.install("", "[relay]\nevents_max = 20");
+    site.sql("INSERT INTO outbox SELECT gen_random_uuid(), 'order', n, 'placed', '1' FROM generate_series(1, 200) n");
     // The relay copies existing rows into `wal_event`. The trigger records how many rows each statement inserts.
-    shop.sql(
+    site.sql(
         "CREATE TABLE pages (size bigint);
          CREATE FUNCTION count_page() RETURNS trigger LANGUAGE plpgsql
            AS 'BEGIN INSERT INTO public.pages SELECT count(*) FROM page; RETURN NULL; END';
@@ -52,23 +52,23 @@ fn existing_rows_are_copied_within_events_max() {
            REFERENCING NEW TABLE AS page EXECUTE FUNCTION count_page()",
     );
 
-    messages(&shop.folder.leading_relay(), 200);
+    messages(&site.folder.leading_relay(), 200);
 
-    assert_eq!(shop.sql("SELECT max(size) FROM pages"), "20");
+    assert_eq!(site.value("SELECT max(size) FROM pages"), "20");
 }
 
 #[test]
 fn begin_and_pending_select_the_existing_rows() {
-    let shop = Shop::new();
-    shop.install(
+    let site = WalSite::new();
+    site.install(
         "pending = \"aggregateid = 'a'\"",
         "sink = 'stdout'\n[stream.new]\nsink = 'stdout'\nbegin = 'now'\nroutes = [{ topic = 'new' }]",
     );
-    shop.sql(&insert("a1 b1"));
+    site.sql(&insert("a1 b1"));
 
-    let relay = shop.folder.relay(&[]);
+    let relay = site.folder.relay(&[]);
     relay.stderr.wait_until(|lines| lines.iter().filter(|line| line.contains("lease acquired")).count() == 2);
-    shop.publish("b2");
+    site.publish("b2");
 
     let describe = |message: &serde_json::Value| format!("{} {}", message["destination"], message["payload"]);
     let mut printed = Vec::from_iter(messages(&relay, 3).iter().map(describe));
@@ -79,22 +79,22 @@ fn begin_and_pending_select_the_existing_rows() {
 
 #[test]
 fn a_large_value_arrives_after_its_row_is_vacuumed() {
-    let shop = Shop::new();
-    shop.install("", "");
-    shop.folder.leading_relay().stop();
+    let site = WalSite::new();
+    site.install("", "");
+    site.folder.leading_relay().stop();
 
     let large = "SELECT to_jsonb(string_agg(md5(n::text), '')) FROM generate_series(1, 32768) n";
-    shop.sql(&format!("INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', 'large', ({large})); DELETE FROM outbox"));
-    shop.sql("VACUUM outbox");
+    site.sql(&format!("INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', 'large', ({large})); DELETE FROM outbox"));
+    site.sql("VACUUM outbox");
 
-    assert_eq!(messages(&shop.folder.leading_relay(), 1)[0]["payload"].to_string(), shop.sql(large));
+    assert_eq!(messages(&site.folder.leading_relay(), 1)[0]["payload"].to_string(), site.value(large));
 }
 
 #[test]
 fn partitions_are_read_with_either_kind_of_publication() {
     for publication in ["", "publication = 'everything'"] {
-        let shop = Shop::new().with_short_lease(); // for the retry
-        shop.sql(&format!(
+        let site = WalSite::new().with_short_lease(); // for the retry
+        site.sql(&format!(
             "{} PARTITION BY LIST (aggregateid);
              CREATE TABLE first PARTITION OF outbox FOR VALUES IN ('a', 'z');
              ALTER TABLE outbox ADD PRIMARY KEY (id, aggregateid);
@@ -102,26 +102,26 @@ fn partitions_are_read_with_either_kind_of_publication() {
              CREATE PUBLICATION everything FOR ALL TABLES",
             OUTBOX.replace("PRIMARY KEY", "")
         ));
-        shop.configure(publication, "");
-        shop.folder.ok(&["migrate"]);
-        shop.sql(&insert("a1"));
-        shop.folder.leading_relay().stop();
+        site.configure(publication, "");
+        site.folder.ok(&["migrate"]);
+        site.sql(&insert("a1"));
+        site.folder.leading_relay().stop();
 
-        shop.sql("CREATE TABLE outbox_b PARTITION OF outbox FOR VALUES IN ('b')");
-        shop.sql(&format!("{}; {}", insert("a2 b1"), insert("x1").replace("outbox", "other")));
-        shop.sql("DROP TABLE outbox_b");
+        site.sql("CREATE TABLE outbox_b PARTITION OF outbox FOR VALUES IN ('b')");
+        site.sql(&format!("{}; {}", insert("a2 b1"), insert("x1").replace("outbox", "other")));
+        site.sql("DROP TABLE outbox_b");
 
-        let relay = shop.folder.leading_relay();
+        let relay = site.folder.leading_relay();
         if !publication.is_empty() {
             // The WAL has the name of the dropped partition, and nothing tells whose partition it was.
-            shop.wait_for_status("dead", 1);
-            assert!(shop.folder.ok(&["status"]).stdout.contains("outbox_b, which may have been a child"));
-            shop.folder.ok(&["events", "retry", "--state", "dead", "--yes"]);
+            site.wait_for_status("dead", 1);
+            assert!(site.folder.ok(&["status"]).stdout.contains("outbox_b, which may have been a child"));
+            site.folder.ok(&["events", "retry", "--state", "dead", "--yes"]);
         }
         relay.stdout.wait_for("\"b\"");
         assert!(names(&relay, 2).ends_with("a2 b1"), "{}", relay.stdout.text());
 
-        shop.publish("z0");
+        site.publish("z0");
         relay.stdout.wait_for("\"z\"");
         assert!(!relay.stdout.text().contains("\"x\""));
     }
@@ -129,11 +129,11 @@ fn partitions_are_read_with_either_kind_of_publication() {
 
 #[test]
 fn logical_messages_need_no_table() {
-    let shop = Shop::new();
-    shop.configure("table = ''\nmessage_prefix = 'outbox'", "");
-    shop.folder.ok(&["migrate"]);
-    shop.check(0, &["logical messages"]);
-    let relay = shop.folder.leading_relay();
+    let site = WalSite::new();
+    site.configure("table = ''\nmessage_prefix = 'outbox'", "");
+    site.folder.ok(&["migrate"]);
+    site.folder.check(0, &["logical messages"]);
+    let relay = site.folder.leading_relay();
 
     let emit = |is_transactional: &str, prefix: &str, content: &str| {
         format!("SELECT pg_logical_emit_message({is_transactional}, '{prefix}', '{content}')")
@@ -143,15 +143,15 @@ fn logical_messages_need_no_table() {
     };
 
     // These three are ignored: one is rolled back, one is not transactional, and one has another prefix.
-    shop.sql(&format!("BEGIN; {}; ROLLBACK", emit("true", "outbox", &event(9))));
-    shop.sql(&emit("false", "outbox", &event(9)));
-    shop.sql(&emit("true", "other", &event(9)));
+    site.sql(&format!("BEGIN; {}; ROLLBACK", emit("true", "outbox", &event(9))));
+    site.sql(&emit("false", "outbox", &event(9)));
+    site.sql(&emit("true", "other", &event(9)));
     // This one becomes the dead event.
-    shop.sql(&emit("true", "outbox", "no JSON"));
-    shop.sql(&[1, 2].map(|n| emit("true", "outbox", &event(n))).join(";"));
+    site.sql(&emit("true", "outbox", "no JSON"));
+    site.sql(&[1, 2].map(|n| emit("true", "outbox", &event(n))).join(";"));
     let id = "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b";
     let with_other_names = json!({ "eventId": id, "key": "7", "body": "[3]", "headers": { "a": "b" } });
-    shop.sql(&emit("true", "outbox", &with_other_names.to_string()));
+    site.sql(&emit("true", "outbox", &with_other_names.to_string()));
 
     let printed = messages(&relay, 3);
     let find = |payload| printed.iter().find(|message| message["payload"] == payload).unwrap();
@@ -168,20 +168,20 @@ fn logical_messages_need_no_table() {
     assert_eq!(third["destination"], "outbox");
 
     relay.stderr.wait_for("non-transactional");
-    shop.wait_for_status("dead", 1);
-    let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
-    let shown = shop.folder.ok(&["events", "show", dead["event_id"].as_str().unwrap()]).stdout;
+    site.wait_for_status("dead", 1);
+    let dead = site.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
+    let shown = site.folder.ok(&["events", "show", dead["event_id"].as_str().unwrap()]).stdout;
     assert!(shown.contains("not a JSON object") && shown.contains("no JSON"), "{shown}");
-    shop.folder.run(&["events", "replay", "--since", "1h", "--yes"]).failed_with(1, &["not retained"]);
+    site.folder.run(&["events", "replay", "--since", "1h", "--yes"]).failed_with(1, &["not retained"]);
 }
 
 #[test]
 fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
-    let shop = Shop::new();
-    shop.sql("CREATE TABLE outbox (id serial PRIMARY KEY, owner text, doc jsonb)");
-    shop.configure("message_prefix = 'outbox'\naggregate_id = 'owner'\npayload = 'doc'", "dead = 'block'");
-    shop.folder.ok(&["migrate"]);
-    let relay = shop.folder.leading_relay();
+    let site = WalSite::new();
+    site.sql("CREATE TABLE outbox (id serial PRIMARY KEY, owner text, doc jsonb)");
+    site.configure("message_prefix = 'outbox'\naggregate_id = 'owner'\npayload = 'doc'", "dead = 'block'");
+    site.folder.ok(&["migrate"]);
+    let relay = site.folder.leading_relay();
 
     // `\x31` is the text `1`. The second message is dead, because `payload` and `data` are both names for the payload, and
     // the third waits behind it. The configured column names apply only to the last, which has such members.
@@ -191,29 +191,29 @@ fn messages_beside_a_table_use_their_own_names_and_block_their_aggregate() {
         json!({ "aggregate_id": "a", "payload": 3 }),
         json!({ "owner": "b", "doc": 1 }),
     ] {
-        shop.sql(&format!("SELECT pg_logical_emit_message(true, 'outbox', '{message}')"));
+        site.sql(&format!("SELECT pg_logical_emit_message(true, 'outbox', '{message}')"));
     }
 
-    shop.wait_for_status("waiting", 1);
+    site.wait_for_status("waiting", 1);
     assert_eq!(names(&relay, 2), "a1 b1");
-    let dead = shop.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
+    let dead = site.folder.json(&["events", "list", "--state", "dead", "--json"])[0].take();
     assert!(dead["aggregate_id"] == "a" && dead["error"].as_str().unwrap().contains("ambiguous"), "{dead}");
 }
 
 #[test]
 fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
     // Neither the server's time zone and date style nor the padding of `char(9)` may show in the messages.
-    let shop = Shop::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB timezone=Asia/Tokyo datestyle=German");
-    shop.sql("CREATE TABLE outbox (id serial PRIMARY KEY, kind char(9), body jsonb, created timestamp)");
+    let site = WalSite::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB timezone=Asia/Tokyo datestyle=German");
+    site.sql("CREATE TABLE outbox (id serial PRIMARY KEY, kind char(9), body jsonb, created timestamp)");
     let keys = "aggregate_type = 'kind'\ntime_zone = '+01:00'\npayload = \"convert_to(body ->> 'text', 'UTF8')\"";
     let stream = "routes = [{ topic = '{aggregate_type}', envelope = 'cloudevents-binary' }]";
-    shop.configure(&format!("{keys}\naggregate_id = \"(body ->> 'key')::int\""), stream);
-    shop.folder.ok(&["migrate"]);
+    site.configure(&format!("{keys}\naggregate_id = \"(body ->> 'key')::int\""), stream);
+    site.folder.ok(&["migrate"]);
 
     let row = |key: &str| format!("('order', '{{\"key\": \"{key}\", \"text\": \"it''s\"}}', '2026-01-01 01:00')");
-    shop.sql(&format!("INSERT INTO outbox (kind, body, created) VALUES {}", row("0")));
-    let relay = shop.folder.leading_relay();
-    shop.sql(&format!(
+    site.sql(&format!("INSERT INTO outbox (kind, body, created) VALUES {}", row("0")));
+    let relay = site.folder.leading_relay();
+    site.sql(&format!(
         "INSERT INTO outbox (kind, body, created) VALUES {}; DELETE FROM outbox",
         ["1", "x", "3"].map(row).join(",")
     ));
@@ -228,83 +228,83 @@ fn a_row_that_fails_an_expression_is_dead_until_the_mapping_is_corrected() {
         // The payload is `it's`. The time is 01:00 in the configured zone, +01:00.
         assert_eq!(fields, [key, "order", "aXQncw==", "2026-01-01T00:00:00.000000Z"]);
     }
-    shop.wait_for_status("dead", 1);
+    site.wait_for_status("dead", 1);
     relay.stop();
 
-    shop.configure(&format!("{keys}\naggregate_id = \"body ->> 'key'\""), stream);
-    shop.folder.ok(&["events", "retry", "--yes"]);
-    let retried = messages(&shop.folder.leading_relay(), 1).remove(0);
+    site.configure(&format!("{keys}\naggregate_id = \"body ->> 'key'\""), stream);
+    site.folder.ok(&["events", "retry", "--yes"]);
+    let retried = messages(&site.folder.leading_relay(), 1).remove(0);
     // `x` was the third row, and the retry has kept its id.
     assert!(retried["aggregate_id"] == "x" && retried["headers"]["outbox_id"] == "3", "{retried}");
 }
 
 #[test]
 fn a_renamed_column_stops_the_stream_and_loses_nothing() {
-    let shop = Shop::new();
-    shop.install("", "");
-    shop.folder.leading_relay().stop();
+    let site = WalSite::new();
+    site.install("", "");
+    site.folder.leading_relay().stop();
 
-    shop.publish("a1");
-    shop.sql(&format!(
+    site.publish("a1");
+    site.sql(&format!(
         "ALTER TABLE outbox RENAME aggregateid TO owner; {}",
         insert("a2").replace("aggregateid", "owner")
     ));
-    shop.sql("ALTER TABLE outbox ADD tenant text");
-    shop.refused(&["aggregate_id was dropped or renamed"]);
+    site.sql("ALTER TABLE outbox ADD tenant text");
+    site.refused(&["aggregate_id was dropped or renamed"]);
 
-    shop.configure("aggregate_id = 'owner'", "");
-    let relay = shop.folder.leading_relay();
+    site.configure("aggregate_id = 'owner'", "");
+    let relay = site.folder.leading_relay();
     assert_eq!(names(&relay, 2), "a1 a2");
 
-    shop.sql("ALTER TABLE outbox ADD headers jsonb DEFAULT '{\"new\": \"yes\"}'");
-    shop.sql(&insert("a3").replace("aggregateid", "owner"));
+    site.sql("ALTER TABLE outbox ADD headers jsonb DEFAULT '{\"new\": \"yes\"}'");
+    site.sql(&insert("a3").replace("aggregateid", "owner"));
     assert_eq!(messages(&relay, 3)[2]["headers"]["new"], "yes");
 
-    shop.sql("ALTER TABLE outbox DROP type; INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', '4')");
+    site.sql("ALTER TABLE outbox DROP type; INSERT INTO outbox VALUES (DEFAULT, 'order', 'a', '4')");
     relay.stderr.wait_for("event_type was dropped or renamed");
     assert_eq!(relay.stdout.all().len(), 3);
 }
 
 #[test]
 fn a_generated_column_is_refused() {
-    let shop = Shop::new();
-    shop.sql("CREATE TABLE outbox (id serial, payload jsonb, aggregate_id text GENERATED ALWAYS AS (payload ->> 'a') STORED)");
-    shop.configure("", "");
-    shop.folder.ok(&["migrate"]);
+    let site = WalSite::new();
+    site.sql("CREATE TABLE outbox (id serial, payload jsonb, aggregate_id text GENERATED ALWAYS AS (payload ->> 'a') STORED)");
+    site.configure("", "");
+    site.folder.ok(&["migrate"]);
 
-    shop.check(3, &["aggregate_id is generated"]);
-    shop.refused(&["aggregate_id is generated"]);
+    site.folder.check(3, &["aggregate_id is generated"]);
+    site.refused(&["aggregate_id is generated"]);
 }
 
 #[test]
 fn an_oversized_event_is_stored_and_sent_once_the_limit_is_raised() {
-    let shop = Shop::new();
-    shop.install("", "event_bytes_max = '10KB'");
-    let relay = shop.folder.leading_relay();
+    let site = WalSite::new();
+    site.install("", "event_bytes_max = '10KB'");
+    let relay = site.folder.leading_relay();
 
-    shop.publish(&format!("a\"{}\" b1", "x".repeat(20_000)));
-    shop.expect(&relay, "b1");
-    shop.wait_for_status("dead", 1);
+    site.publish(&format!("a\"{}\" b1", "x".repeat(20_000)));
+    site.expect(&relay, "b1");
+    site.wait_for_status("dead", 1);
     relay.stop();
 
-    shop.configure("", "");
-    shop.folder.ok(&["events", "retry", "--yes"]);
-    assert_eq!(messages(&shop.folder.leading_relay(), 1)[0]["payload"], "x".repeat(20_000));
+    site.configure("", "");
+    site.folder.ok(&["events", "retry", "--yes"]);
+    assert_eq!(messages(&site.folder.leading_relay(), 1)[0]["payload"], "x".repeat(20_000));
 }
 
 #[test]
 fn retained_rows_are_replayed() {
     // The running relay notices a replay at its next renewal.
-    let shop = Shop::new().with_short_lease();
-    shop.install("", "");
-    let relay = shop.folder.leading_relay();
-    shop.sql(&insert("a1 b1 a2"));
+    let site = WalSite::new().with_short_lease();
+    site.install("", "");
+    let relay = site.folder.leading_relay();
+    site.sql(&insert("a1 b1 a2"));
     let first = messages(&relay, 3);
 
-    shop.folder.ok(&["events", "replay", "--aggregate", "order/a", "--yes"]);
+    site.folder.ok(&["events", "replay", "--aggregate", "order/a", "--yes"]);
     let all = messages(&relay, 5);
     assert_eq!(all[3]["id"], first[0]["id"]);
     assert_eq!(all[4]["id"], first[2]["id"]);
     assert_eq!(all[4]["headers"]["replay"], "true");
-    shop.folder.run(&["trace", first[1]["id"].as_str().unwrap()]).failed_with(1, &["keeps no record"]);
+    site.folder.run(&["trace", first[1]["id"].as_str().unwrap()]).failed_with(1, &["keeps no record"]);
 }

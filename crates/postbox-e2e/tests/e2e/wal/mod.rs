@@ -11,8 +11,9 @@ mod slot;
 mod standbys;
 mod tables;
 
-use crate::support::harness::{Folder, Running, until};
+use crate::support::harness::{Running, refused};
 use crate::support::lease;
+use crate::support::site::{Site, extends_site};
 use crate::table::{messages, names};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 
@@ -25,11 +26,12 @@ const OUTBOX: &str =
 /// the WAL.
 const OTHER_WORK: &str = "SELECT pg_logical_emit_message(false, 'other', repeat('x', 20000000)); SELECT txid_current()";
 
-/// A service's database server, and the folder in which `postbox` runs.
-struct Shop {
-    server: Postgres,
-    folder: Folder,
+/// A site whose relay reads the WAL of its own server.
+struct WalSite {
+    site: Site,
 }
+
+extends_site!(WalSite);
 
 /// `settings` are `name=value` pairs, separated by spaces.
 fn options(settings: &str) -> PgOptions {
@@ -43,26 +45,19 @@ fn insert(names: &str) -> String {
     format!("INSERT INTO outbox (aggregatetype, aggregateid, type, payload) VALUES {}", Vec::from_iter(rows).join(", "))
 }
 
-impl Shop {
-    fn new() -> Shop {
-        Shop::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB")
+impl WalSite {
+    fn new() -> WalSite {
+        WalSite::on(PgVersion::installed(), "max_slot_wal_keep_size=1GB")
     }
 
-    fn on(version: PgVersion, settings: &str) -> Shop {
+    fn on(version: PgVersion, settings: &str) -> WalSite {
         let server = Postgres::start_with(version, &options(settings)).unwrap();
         // With the long lease, a test fails if it depends on a renewal or an expiry without asking for `with_short_lease`.
-        let folder = Folder::new().env("DATABASE_URL", &server.admin_url()).env(lease::VARIABLE, lease::LONG);
-        Shop { server, folder }
+        WalSite { site: Site::on_own_server(server).env(lease::VARIABLE, lease::LONG) }
     }
 
-    /// For tests that wait for a lease to expire or be renewed. A relay notices admin operations at a renewal.
-    fn with_short_lease(self) -> Shop {
-        Shop { folder: self.folder.env(lease::VARIABLE, lease::SHORT), ..self }
-    }
-
-    /// Returns the first cell.
-    fn sql(&self, sql: &str) -> String {
-        self.server.execute("postgres", sql).unwrap().first().and_then(|row| row[0].clone()).unwrap_or_default()
+    fn with_short_lease(self) -> WalSite {
+        WalSite { site: self.site.with_short_lease() }
     }
 
     /// `wal` has further keys of `[source.wal]`, and `stream` those of a stream that prints.
@@ -72,10 +67,6 @@ impl Shop {
         self.write_config(&format!(
             "[source]\ntype = 'wal'\n[source.wal]\n{table}\n{wal}\n[stream.main]\n{sink}\n{stream}"
         ));
-    }
-
-    fn write_config(&self, text: &str) {
-        std::fs::write(self.folder.file("postbox.toml"), text).unwrap();
     }
 
     /// Creates `OUTBOX` and postbox's tables.
@@ -90,33 +81,16 @@ impl Shop {
         self.sql(&format!("{}; DELETE FROM outbox WHERE xmin = pg_current_xact_id()::xid", insert(names)));
     }
 
-    fn status(&self) -> serde_json::Value {
-        self.folder.json(&["status", "--json"])[0].take()
-    }
-
-    fn wait_for_status(&self, count: &str, value: u64) {
-        until(&format!("{count} is {value}"), || self.status()[count] == value);
-    }
-
-    fn wait_for_sql(&self, sql: &str, value: &str) {
-        until(&format!("{sql} gives {value}"), || self.sql(sql) == value);
-    }
-
     /// Waits until the slot has passed everything that is written now.
     fn wait_for_slot(&self) {
-        let now = self.sql("SELECT pg_current_wal_lsn()");
+        let now = self.value("SELECT pg_current_wal_lsn()");
         self.sql(OTHER_WORK); // more WAL makes an idle stream advance its checkpoint sooner
         self.wait_for_sql(&format!("SELECT bool_and(confirmed_flush_lsn >= '{now}') FROM pg_replication_slots"), "t");
     }
 
-    /// Asserts that `postbox check` ends with `code`, and prints all of these words.
-    fn check(&self, code: i32, words: &[&str]) {
-        crate::table::check(&self.folder, code, words);
-    }
-
     /// Asserts that a relay exits with an error that has all of these words.
     fn refused(&self, words: &[&str]) {
-        crate::support::postgres::refused(&self.folder, words);
+        refused(&self.folder, words);
     }
 
     /// Asserts that the relay prints exactly these events, and then a new one.
@@ -131,27 +105,27 @@ impl Shop {
 
 #[test]
 fn a_single_run_reads_to_the_end_and_an_erasure_removes_the_copies() {
-    let shop = Shop::new();
-    shop.install("", "dead = 'block'\nroutes = [{ event_type = 'order.placed', topic = 'orders' }]");
-    shop.sql(&insert("a1"));
+    let site = WalSite::new();
+    site.install("", "dead = 'block'\nroutes = [{ event_type = 'order.placed', topic = 'orders' }]");
+    site.sql(&insert("a1"));
     // `postbox relay --once` must exit with 0, and print one event.
-    crate::relay::once::once(&shop.folder, 0, 1);
+    crate::relay::once::once(&site.folder, 0, 1);
 
-    shop.sql(OTHER_WORK);
-    shop.publish("a2");
-    crate::relay::once::once(&shop.folder, 0, 1);
+    site.sql(OTHER_WORK);
+    site.publish("a2");
+    crate::relay::once::once(&site.folder, 0, 1);
 
     // No route matches `b1`, so it is dead and blocks `b2`. Only `c1` is printed, and the exit code 3 reports the dead
     // event.
-    shop.sql(&insert("b1").replace("order.placed", "unroutable"));
-    shop.publish("b2 c1");
-    crate::relay::once::once(&shop.folder, 3, 1);
+    site.sql(&insert("b1").replace("order.placed", "unroutable"));
+    site.publish("b2 c1");
+    crate::relay::once::once(&site.folder, 3, 1);
 
     // Asserts that `events erase` refuses unpublished events, and erases them with `--discard`.
-    crate::commands::erase::erase_unpublished(&shop.folder, "order/b");
+    crate::commands::erase::erase_unpublished(&site.folder, "order/b");
     // The WAL cannot be read again, so the relay had stored copies of both held events.
-    assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
+    assert_eq!(site.value("SELECT (SELECT count(*) FROM postbox.wal_event) + count(*) FROM postbox.table_held"), "0");
 
-    shop.publish("b3");
-    crate::relay::once::once(&shop.folder, 0, 1);
+    site.publish("b3");
+    crate::relay::once::once(&site.folder, 0, 1);
 }

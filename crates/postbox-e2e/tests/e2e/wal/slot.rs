@@ -6,106 +6,106 @@
 //! the source and for the stream. `check` asserts the exit code of `postbox check` (3 for a problem) and words in its
 //! output.
 
-use super::{OTHER_WORK, OUTBOX, Shop, insert};
+use super::{OTHER_WORK, OUTBOX, WalSite, insert};
 use crate::support::harness::until;
 use crate::table::names;
 use postbox_testkit::services::PgVersion;
 
 #[test]
 fn an_idle_outbox_in_a_busy_database_releases_wal() {
-    let shop = Shop::new();
-    shop.install("", "");
-    let _relay = shop.folder.leading_relay();
+    let site = WalSite::new();
+    site.install("", "");
+    let _relay = site.folder.leading_relay();
 
-    shop.sql(OTHER_WORK);
-    let written = shop.sql("SELECT pg_current_wal_lsn()");
+    site.sql(OTHER_WORK);
+    let written = site.value("SELECT pg_current_wal_lsn()");
     until("the slot no longer retains that WAL", || {
-        shop.sql("CHECKPOINT"); // the server moves restart_lsn only to such a point
-        shop.sql(&format!("SELECT restart_lsn > '{written}' FROM pg_replication_slots")) == "t"
+        site.sql("CHECKPOINT"); // the server moves restart_lsn only to such a point
+        site.sql(&format!("SELECT restart_lsn > '{written}' FROM pg_replication_slots")) == [["t"]]
     });
 
     // `OTHER_WORK` wrote about 20 MB without events. `safe_bytes` is the room that is left under `max_slot_wal_keep_size`.
-    let slot = shop.status()["slot"].take();
+    let slot = site.folder.status()["slot"].take();
     assert!(slot["retained_bytes"].as_u64() < Some(10 << 20), "{slot}");
     assert!(slot["safe_bytes"].as_u64() > Some(0), "{slot}");
 }
 
 #[test]
 fn unsafe_settings_are_refused() {
-    // Unlike `Shop::new`, this sets no limit on the WAL that a slot retains. `refused` asserts a relay's fatal error.
-    let shop = Shop::on(PgVersion::installed(), "");
-    shop.install("", "");
-    shop.check(3, &["max_slot_wal_keep_size is not set"]);
-    shop.refused(&["max_slot_wal_keep_size", "allow_unbounded_wal"]);
-    assert_eq!(shop.sql("SELECT count(*) FROM pg_replication_slots"), "0");
+    // Unlike `WalSite::new`, this sets no limit on the WAL that a slot retains. `refused` asserts a relay's fatal error.
+    let site = WalSite::on(PgVersion::installed(), "");
+    site.install("", "");
+    site.folder.check(3, &["max_slot_wal_keep_size is not set"]);
+    site.refused(&["max_slot_wal_keep_size", "allow_unbounded_wal"]);
+    assert_eq!(site.value("SELECT count(*) FROM pg_replication_slots"), "0");
 
-    shop.configure("allow_unbounded_wal = true", "dead = 'halt'");
-    shop.folder.run_relay(&[]).failed_with(2, &["halted stream reads no WAL"]);
+    site.configure("allow_unbounded_wal = true", "dead = 'halt'");
+    site.folder.run_relay(&[]).failed_with(2, &["halted stream reads no WAL"]);
 
-    shop.configure("allow_unbounded_wal = true", "");
-    shop.folder.leading_relay().stop();
-    shop.check(0, &["can fill the server's disk"]);
+    site.configure("allow_unbounded_wal = true", "");
+    site.folder.leading_relay().stop();
+    site.folder.check(0, &["can fill the server's disk"]);
 
-    let shop = Shop::on(PgVersion::installed(), "wal_level=replica");
-    shop.install("", "");
-    shop.check(3, &["wal_level is replica"]);
-    shop.refused(&["wal_level = logical"]);
+    let site = WalSite::on(PgVersion::installed(), "wal_level=replica");
+    site.install("", "");
+    site.folder.check(3, &["wal_level is replica"]);
+    site.refused(&["wal_level = logical"]);
 }
 
 #[test]
 fn the_printed_grants_suffice_with_a_password() {
-    let shop = Shop::new();
-    shop.install("", "");
-    shop.sql(&format!("CREATE ROLE relay LOGIN PASSWORD 'secret'; {}", insert("a1")));
+    let mut site = WalSite::new();
+    site.install("", "");
+    site.sql(&format!("CREATE ROLE relay LOGIN PASSWORD 'secret'; {}", insert("a1")));
     let rules = "host all postgres 127.0.0.1/32 trust\nhost all relay 127.0.0.1/32 scram-sha-256\n";
-    std::fs::write(shop.server.folder().join("data/pg_hba.conf"), rules).unwrap();
-    shop.sql("SELECT pg_reload_conf()");
+    std::fs::write(site.postgres().folder().join("data/pg_hba.conf"), rules).unwrap();
+    site.sql("SELECT pg_reload_conf()");
 
-    let grants = shop.folder.ok(&["migrate", "--print", "--roles", "app,relay"]).stdout;
-    let url = shop.server.admin_url().replace("postgres@", "relay:secret@");
-    let shop = Shop { folder: shop.folder.env("DATABASE_URL", &url), ..shop };
+    let grants = site.folder.ok(&["migrate", "--print", "--roles", "app,relay"]).stdout;
+    let url = site.url.replace("postgres@", "relay:secret@");
+    site.folder.set_env("DATABASE_URL", &url);
 
-    shop.sql(&grants.replace(" REPLICATION", " NOREPLICATION"));
-    shop.check(3, &["needs REPLICATION"]);
+    site.sql(&grants.replace(" REPLICATION", " NOREPLICATION"));
+    site.folder.check(3, &["needs REPLICATION"]);
 
-    shop.sql(&grants);
-    shop.check(0, &[]);
-    shop.expect(&shop.folder.leading_relay(), "a1");
+    site.sql(&grants);
+    site.folder.check(0, &[]);
+    site.expect(&site.folder.leading_relay(), "a1");
 }
 
 #[test]
 fn a_standby_takes_the_slot_from_a_frozen_relay() {
     // The frozen relay stays connected, so the standby waits for its lease to expire.
-    let shop = Shop::new().with_short_lease();
-    shop.install("", "");
-    let first = shop.folder.leading_relay();
-    let second = shop.folder.relay(&[]);
-    shop.publish("a1");
+    let site = WalSite::new().with_short_lease();
+    site.install("", "");
+    let first = site.folder.leading_relay();
+    let second = site.folder.relay(&[]);
+    site.publish("a1");
     // Once the slot has passed `a1`, the standby will not repeat that event.
-    shop.wait_for_slot();
+    site.wait_for_slot();
 
     first.signal("STOP");
-    shop.publish("a2");
-    shop.expect(&second, "a2");
+    site.publish("a2");
+    site.expect(&second, "a2");
 
     // The first relay wakes up, and must not take the slot back. `z0` is the marker of the `expect` above.
     first.signal("CONT");
-    shop.publish("a3");
+    site.publish("a3");
     assert_eq!(names(&second, 3), "a2 z0 a3");
 }
 
 #[test]
 fn the_server_restarts_and_crashes_under_a_relay() {
-    let mut shop = Shop::new();
-    shop.install("", "");
-    let relay = shop.folder.leading_relay();
+    let mut site = WalSite::new();
+    site.install("", "");
+    let relay = site.folder.leading_relay();
 
-    shop.publish("a1");
-    shop.server.restart().unwrap(); // a shutdown waits for the slot's reader
-    shop.publish("a2");
-    shop.server.crash().unwrap();
-    shop.server.restart().unwrap();
-    shop.publish("a3");
+    site.publish("a1");
+    site.postgres_mut().restart().unwrap(); // a shutdown waits for the slot's reader
+    site.publish("a2");
+    site.postgres_mut().crash().unwrap();
+    site.postgres_mut().restart().unwrap();
+    site.publish("a3");
 
     let count = relay.stdout.wait_until(has_a3).len();
     let mut printed = Vec::from_iter(names(&relay, count).split(' ').map(String::from));
@@ -121,52 +121,52 @@ fn has_a3(lines: &[String]) -> bool {
 
 #[test]
 fn retire_drops_only_a_slot_that_postbox_created() {
-    let shop = Shop::new();
-    shop.sql(&format!("{OUTBOX}; {}; CREATE PUBLICATION theirs FOR TABLE outbox", insert("a1")));
-    shop.sql("SELECT pg_create_logical_replication_slot('theirs', 'pgoutput')");
-    shop.publish("a2");
+    let site = WalSite::new();
+    site.sql(&format!("{OUTBOX}; {}; CREATE PUBLICATION theirs FOR TABLE outbox", insert("a1")));
+    site.sql("SELECT pg_create_logical_replication_slot('theirs', 'pgoutput')");
+    site.publish("a2");
 
-    shop.configure("slot = 'theirs'", "");
-    shop.folder.ok(&["migrate"]);
-    shop.refused(&["does not exist", "set publication"]);
+    site.configure("slot = 'theirs'", "");
+    site.folder.ok(&["migrate"]);
+    site.refused(&["does not exist", "set publication"]);
 
-    shop.configure("slot = 'theirs'\npublication = 'theirs'", "");
-    shop.check(0, &["will be taken over"]);
-    let relay = shop.folder.leading_relay();
+    site.configure("slot = 'theirs'\npublication = 'theirs'", "");
+    site.folder.check(0, &["will be taken over"]);
+    let relay = site.folder.leading_relay();
     // The relay continues from the existing slot, which was created after `a1`.
-    shop.expect(&relay, "a2");
+    site.expect(&relay, "a2");
     relay.stop();
 
     let config_with_stream = |stream: &str| {
         format!("[source]\ntype = 'wal'\nwal.table = 'public.outbox'\n[stream.{stream}]\nsink = 'stdout'")
     };
     // postbox creates a slot for `second`. Configuring only `third` then leaves both earlier streams to be retired.
-    shop.write_config(&config_with_stream("second"));
-    shop.folder.leading_relay().stop();
-    shop.write_config(&config_with_stream("third"));
-    shop.check(3, &["postbox retire main", "postbox retire second"]);
+    site.write_config(&config_with_stream("second"));
+    site.folder.leading_relay().stop();
+    site.write_config(&config_with_stream("third"));
+    site.folder.check(3, &["postbox retire main", "postbox retire second"]);
 
-    assert!(shop.folder.ok(&["retire", "main", "--yes"]).stderr.contains("pg_drop_replication_slot('theirs')"));
-    assert!(shop.folder.ok(&["retire", "second", "--yes"]).stderr.contains("will be dropped"));
-    assert_eq!(shop.sql("SELECT string_agg(slot_name, ' ') FROM pg_replication_slots"), "theirs");
-    assert_eq!(shop.sql("SELECT (SELECT count(*) FROM postbox.wal_slot) + count(*) FROM postbox.wal_event"), "0");
+    assert!(site.folder.ok(&["retire", "main", "--yes"]).stderr.contains("pg_drop_replication_slot('theirs')"));
+    assert!(site.folder.ok(&["retire", "second", "--yes"]).stderr.contains("will be dropped"));
+    assert_eq!(site.value("SELECT string_agg(slot_name, ' ') FROM pg_replication_slots"), "theirs");
+    assert_eq!(site.value("SELECT (SELECT count(*) FROM postbox.wal_slot) + count(*) FROM postbox.wal_event"), "0");
 }
 
 #[test]
 fn too_many_existing_rows_leave_no_slot_behind() {
-    let shop = Shop::new();
+    let site = WalSite::new();
     // A new stream first copies the table's existing rows into its spool, `wal_event`. These rows have about 2 MB.
-    shop.install("spool_bytes_max = '1MB'", "");
-    shop.sql(
+    site.install("spool_bytes_max = '1MB'", "");
+    site.sql(
         "INSERT INTO outbox
          SELECT gen_random_uuid(), 'order', n, 'placed', to_jsonb(repeat('x', 1000))
          FROM generate_series(1, 2000) n",
     );
 
-    shop.refused(&["exceed spool_bytes_max"]);
-    assert_eq!(shop.sql("SELECT (SELECT count(*) FROM pg_replication_slots) + count(*) FROM postbox.wal_event"), "0");
+    site.refused(&["exceed spool_bytes_max"]);
+    assert_eq!(site.value("SELECT (SELECT count(*) FROM pg_replication_slots) + count(*) FROM postbox.wal_event"), "0");
 
     // A stream that begins now skips the existing rows.
-    shop.configure("", "begin = 'now'");
-    shop.expect(&shop.folder.leading_relay(), "");
+    site.configure("", "begin = 'now'");
+    site.expect(&site.folder.leading_relay(), "");
 }

@@ -6,7 +6,7 @@
 //! server.
 
 use crate::support::harness::until;
-use crate::support::outbox::Outbox;
+use crate::support::site::{Server, Site};
 use crate::webhook::request;
 use std::io::Write;
 use std::net::{Ipv4Addr, TcpListener};
@@ -21,9 +21,9 @@ struct Requests {
 }
 
 /// Starts a receiver and points the stream at it. `stream` holds further keys of `[stream.main]`.
-fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
+fn receiver(outbox: &Site, stream: &str) -> Arc<Mutex<Requests>> {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
-    outbox.configure(&format!(
+    outbox.write_config(&format!(
         "[stream.main]\nsink = \"webhook\"\n{stream}\n[stream.main.webhook]\nurl = \"http://{}/\"\nallow_private = true\n\
          secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n",
         listener.local_addr().unwrap()
@@ -54,9 +54,9 @@ fn receiver(outbox: &Outbox, stream: &str) -> Arc<Mutex<Requests>> {
 }
 
 /// Inserts events with the payloads 1 to `count`. `aggregate` is a SQL expression of the payload `n`.
-fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
+fn insert(outbox: &Site, count: usize, aggregate: &str) {
     // Only a PostgreSQL outbox has a `database`. SQLite stores JSON as text.
-    let payload = if outbox.database.is_some() { "to_json(n)" } else { "CAST(n AS text)" };
+    let payload = if outbox.server.is_postgres() { "to_json(n)" } else { "CAST(n AS text)" };
     outbox.sql(&format!(
         "WITH RECURSIVE numbers (n) AS (SELECT 1 UNION ALL SELECT n + 1 FROM numbers WHERE n < {count})
          INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
@@ -66,7 +66,7 @@ fn insert(outbox: &Outbox, count: usize, aggregate: &str) {
     ));
 }
 
-fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
+fn a_hot_aggregate_holds_up_no_other(outbox: &Site) {
     let requests = receiver(outbox, "");
     // This is far more than the 8,192 events that a relay has in flight by default.
     insert(outbox, 20_000, "'hot'");
@@ -86,23 +86,23 @@ fn a_hot_aggregate_holds_up_no_other(outbox: &Outbox) {
 
     let hot: Vec<i64> = payloads().into_iter().filter(|payload| *payload != 0).collect();
     assert_eq!(hot, Vec::from_iter(1..=hot.len() as i64), "{log}");
-    outbox.wait_for("waiting", 20_000 - hot.len() as u64);
+    outbox.wait_for_status("waiting", 20_000 - hot.len() as u64);
 }
 
 #[cfg(feature = "postgres-tests")]
 #[test]
 fn a_hot_aggregate_on_postgres() {
-    a_hot_aggregate_holds_up_no_other(&Outbox::postgres());
+    a_hot_aggregate_holds_up_no_other(&Site::outbox(Server::Postgres));
 }
 
 #[test]
 fn a_hot_aggregate_on_sqlite() {
-    a_hot_aggregate_holds_up_no_other(&Outbox::sqlite());
+    a_hot_aggregate_holds_up_no_other(&Site::outbox(Server::Sqlite));
 }
 
 #[test]
 fn concurrency_limits_open_requests() {
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     let requests = receiver(&outbox, "concurrency = 2\nrate_max = 500");
     insert(&outbox, 100, "n");
 
@@ -112,7 +112,7 @@ fn concurrency_limits_open_requests() {
     assert_eq!(requests.lock().unwrap().open_max, 2);
 
     for invalid in ["concurrency = 0", "rate_max = 0", "rate_max = nan"] {
-        outbox.configure(&format!("[stream.main]\n{invalid}"));
+        outbox.write_config(&format!("[stream.main]\n{invalid}"));
         outbox.folder.run(&["check"]).failed_with(2, &["the allowed range is"]);
     }
 }

@@ -4,10 +4,9 @@
 //! function as a test on PostgreSQL and on SQLite.
 
 use crate::support::harness::{Folder, until};
-use crate::support::outbox::{Outbox, on_both_databases};
+use crate::support::site::{Server, Site, on_both_databases};
 use mongodb::bson::{Document, doc};
 use postbox_testkit::brokers::mongodb::shared_database;
-use postbox_testkit::services::MariaDb;
 
 const PRINTS: &str = "stream.main.sink = 'stdout'";
 const COUNT: &str = "SELECT count(*) FROM postbox.outbox";
@@ -35,14 +34,14 @@ fn stand_by_with(folder: &Folder, settings: &str) {
 
 #[test]
 fn postgres_keeps_its_stored_period() {
-    let outbox = Outbox::postgres();
+    let outbox = Site::outbox(Server::Postgres);
     let folder = &outbox.folder;
     let days = || outbox.number("SELECT postbox.retention_seconds()") / DAY;
-    outbox.configure("source.retention = '90d'");
+    outbox.write_config("source.retention = '90d'");
     folder.ok(&["migrate"]);
 
     // Without the key, none of these ways to migrate may replace the stored 90 days, which are 7,776,000 seconds.
-    outbox.configure("");
+    outbox.write_config("");
     let run = folder.ok(&["run", "--migrate", "--consumer", "mail", "--", "/bin/true"]);
     assert!(!run.stderr.contains("retention"), "{run:?}");
     folder.ok(&["migrate"]);
@@ -57,7 +56,7 @@ fn postgres_keeps_its_stored_period() {
     folder.run(&["rebase", "--yes"]).failed_with(0, &["were pending"]);
     assert_eq!(days(), 90);
 
-    outbox.configure("source.retention = '7d'");
+    outbox.write_config("source.retention = '7d'");
     assert!(folder.ok(&["migrate"]).stderr.contains("now kept for 7d"));
     assert_eq!(days(), 7);
 }
@@ -95,23 +94,19 @@ fn the_stored_period_applies(folder: &Folder, age_events: impl Fn(), count: impl
 
 #[test]
 fn sqlite_keeps_its_stored_period() {
-    let outbox = Outbox::sqlite();
+    let outbox = Site::outbox(Server::Sqlite);
     // A cursor row records, in milliseconds, when the events up to `last_id` were published.
     let age = "UPDATE postbox.cursor SET at = at - 86400000 * CASE last_id WHEN 3 THEN 10 WHEN 2 THEN 60 ELSE 100 END";
 
-    the_stored_period_applies(&outbox.folder, || outbox.sql(age), || outbox.number(COUNT));
+    the_stored_period_applies(&outbox.folder, || drop(outbox.sql(age)), || outbox.number(COUNT));
 }
 
 #[test]
 fn mysql_keeps_its_stored_period() {
-    let server = MariaDb::shared();
-    let database = server.create_database();
-    let folder = Folder::new().env("DATABASE_URL", &server.url(&database)).env("POSTBOX__SOURCE__SCHEMA", &database);
-    folder.ok(&["migrate"]);
-
-    let sql = |statement: &str| server.run("root", &statement.replace("postbox", &database)).unwrap();
+    let site = Site::migrated(Server::MySql);
     let age = "UPDATE postbox.outbox SET published_at = published_at - INTERVAL elt(id, 100, 60, 10) DAY";
-    the_stored_period_applies(&folder, || drop(sql(age)), || sql(COUNT).trim().parse().unwrap());
+
+    the_stored_period_applies(&site.folder, || drop(site.sql(age)), || site.number(COUNT));
 }
 
 /// A change log stores only held events, and looks for expired ones once a minute.
@@ -147,7 +142,7 @@ fn mongodb_keeps_its_stored_period_full_tier() {
     assert!(folder.ok(&["migrate"]).stderr.contains("now kept for 7d"));
 }
 
-fn a_relay_without_the_archive_keeps_expired_events(outbox: &Outbox) {
+fn a_relay_without_the_archive_keeps_expired_events(outbox: &Site) {
     let folder = &outbox.folder;
     std::fs::create_dir(folder.file("archive")).unwrap();
     configure(folder, "");

@@ -2,13 +2,13 @@
 //!
 //! A receiver moves a broker's messages into a consumer's queue table.
 
-use super::{Server, Shop};
+use super::QueueSite;
 
 /// The consumer's tables. `queue_receiver` comes first, because a receiver locks it before the others.
 const TABLES: [&str; 7] =
     ["queue_receiver", "queue_topic", "inbox", "queue", "queue_lane", "queue_lease", "queue_applied"];
 
-impl Shop {
+impl QueueSite {
     pub(super) fn back_up(&self) {
         let create = |table| {
             format!("CREATE TABLE IF NOT EXISTS postbox.saved_{table} AS SELECT * FROM postbox.{table} LIMIT 0")
@@ -24,7 +24,7 @@ impl Shop {
 
     /// Simulates the restore of a dump, which creates the tables again and ends all connections.
     pub(super) fn restore(&self) {
-        assert!(self.server == Server::Postgres);
+        assert!(self.server.is_postgres());
 
         let end_connections = "SELECT pg_terminate_backend(pid)
              FROM pg_stat_activity

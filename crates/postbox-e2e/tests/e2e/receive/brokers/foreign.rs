@@ -18,7 +18,7 @@ on_brokers!(check_shows_recent_messages: kafka nats redis);
 
 fn no_message_takes_the_id_of_another(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let shop = &scene.shop;
+    let site = &scene.site;
     let cloudevent = |name, source| anonymous(name).header("ce_id", ID).header("ce_source", source);
     let postbox_message =
         |name| anonymous(name).header("event_id", ID).header("event_type", name).header("aggregate_type", "order");
@@ -37,33 +37,33 @@ fn no_message_takes_the_id_of_another(sink: &'static str) {
         postbox_message("c1"),
     ]);
 
-    let receiver = shop.receiver();
-    until("all are stored", || shop.received() == 6);
+    let receiver = site.receiver();
+    until("all are stored", || site.received() == 6);
     receiver.stop();
     // Each entry is `type:state`. `a1`, `a2` and `c0` could not be decoded, so they have no type.
-    assert_eq!(shop.states(), ":dead :dead :dead b1:pending b2:pending c1:pending");
-    shop.apply(3);
+    assert_eq!(site.states(), ":dead :dead :dead b1:pending b2:pending c1:pending");
+    site.apply(3);
 
-    let errors = shop.sql("SELECT error FROM postbox.queue").concat().concat();
+    let errors = site.sql("SELECT error FROM postbox.queue").concat().concat();
     assert!(errors.contains("\"header:message_id\"") && errors.contains("set dead_letters"), "{errors}");
 
     // With the hint's setting, a retry decodes both. `receives` asserts that exactly these events are applied.
     scene.configure(&scene.topic, "fields.event_id = 'header:message_id'");
-    shop.events("retry", &[]);
+    site.events("retry", &[]);
     scene.receives("a1 a2");
 }
 
 /// Asserts that the events count as one aggregate: only one of them is due at a time, in this order.
 fn assert_one_lane(scene: &Scene, names: &[&str]) {
-    let shop = &scene.shop;
-    let _receiver = shop.receiver();
-    until("all are stored", || shop.received() == names.len());
+    let site = &scene.site;
+    let _receiver = site.receiver();
+    until("all are stored", || site.received() == names.len());
 
     for name in names {
         // While one event is leased, a second worker gets nothing.
-        let lease = shop.next(1);
-        assert_eq!(shop.take(1).events, "");
-        assert_eq!(shop.complete(lease), *name);
+        let lease = site.next(1);
+        assert_eq!(site.take(1).events, "");
+        assert_eq!(site.complete(lease), *name);
     }
 }
 
@@ -99,17 +99,17 @@ fn a_binary_header_survives(sink: &'static str) {
     let binary = foreign("a2").header("data", b"\x01\0\xff").header("trace", b"a\0b");
     scene.produce(&[foreign("a1").header("data", "1"), binary, foreign("a3").header("data", "3")]);
 
-    let _receiver = scene.shop.receiver();
-    until("all are stored", || scene.shop.received() == 3);
+    let _receiver = scene.site.receiver();
+    until("all are stored", || scene.site.received() == 3);
 
-    let stored = scene.shop.sql(
+    let stored = scene.site.sql(
         "SELECT encode(payload, 'hex'), headers ->> 'trace', headers ->> 'postbox_base64:trace'
          FROM postbox.queue
          WHERE headers ->> 'type' = 'a2'",
     );
     // PostgreSQL's text cannot hold a NUL. The header is escaped, and a second one has its exact bytes in base64.
     assert_eq!(stored, [["0100ff", r"a\x00b", "YQBi"]]);
-    assert_eq!(scene.shop.apply(3), "a1 a2 a3");
+    assert_eq!(scene.site.apply(3), "a1 a2 a3");
 }
 
 fn check_shows_recent_messages(sink: &'static str) {
@@ -127,22 +127,22 @@ fn check_shows_recent_messages(sink: &'static str) {
 #[test]
 fn new_id_rules_need_the_setting_and_an_empty_queue() {
     let scene = Scene::new("redis", "");
-    let shop = &scene.shop;
+    let site = &scene.site;
     // The column's default selects the rules by which release 0.3.0 derived event ids.
-    shop.sql("UPDATE postbox.queue_consumer SET recognition = DEFAULT");
+    site.sql("UPDATE postbox.queue_consumer SET recognition = DEFAULT");
     let cloudevent = |name, source| anonymous(name).header("ce_id", ID).header("ce_source", source);
 
     scene.produce(&[cloudevent("a1", "/shop")]);
-    let receiver = shop.receiver();
-    until("the event is queued with its original id", || shop.sql("SELECT event_id FROM postbox.queue") == [[ID]]);
+    let receiver = site.receiver();
+    until("the event is queued with its original id", || site.sql("SELECT event_id FROM postbox.queue") == [[ID]]);
     receiver.stderr.wait_for("receive.billing.recognition");
     receiver.stop();
     assert!(scene.check().contains("receive.billing.recognition"));
 
     scene.configure(&scene.topic, "recognition = 'whole'");
     scene.produce(&[cloudevent("a2", "/bank")]);
-    let receiver = shop.receiver();
+    let receiver = site.receiver();
     // `a1` is still queued under the old rules. The receiver switches, and reads `a2`, only after `a1` is applied.
     not_ready(&receiver, "database", &["once its queue is empty"]);
-    assert_eq!(shop.apply(2), "a1 a2");
+    assert_eq!(site.apply(2), "a1 a2");
 }

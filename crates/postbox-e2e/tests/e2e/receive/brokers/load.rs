@@ -1,6 +1,6 @@
 //! Counts the statements that a receiver sends to its database. A slow machine only lowers their rate.
 //!
-//! A receiver moves a broker's messages into a consumer's queue table. `shop.deliver` publishes an event, and waits until
+//! A receiver moves a broker's messages into a consumer's queue table. `site.deliver` publishes an event, and waits until
 //! it is there.
 
 use super::{Scene, on_brokers};
@@ -18,14 +18,14 @@ const IDLE_STATEMENTS_PER_SECOND: usize = 5;
 
 fn a_message_costs_at_most_one_statement(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let shop = &scene.shop;
-    shop.sql(&format!("ALTER DATABASE {} SET log_statement = 'all'", shop.database));
+    let site = &scene.site;
+    site.sql(&format!("ALTER DATABASE {} SET log_statement = 'all'", site.database));
 
     // The relay's outbox is in SQLite, so its statements are not in PostgreSQL's log.
-    let _relay = shop.folder.relay(&["--config", "relay.toml"]);
-    let receiver = shop.receiver();
+    let _relay = site.folder.relay(&["--config", "relay.toml"]);
+    let receiver = site.receiver();
     // Startup, the first event and the deletion of expired inbox ids cost extra statements, so the count begins after them.
-    shop.deliver("a0");
+    site.deliver("a0");
     ready(&receiver);
     until("the first round of expiry is over", || log().contains("inbox_expired_ranges()"));
 
@@ -33,7 +33,7 @@ fn a_message_costs_at_most_one_statement(sink: &'static str) {
     let before = statements();
     // Each event is stored before the next is published, so each is a batch of its own and needs at least one statement.
     for number in 1..=EVENTS {
-        shop.deliver(&format!("a{number}"));
+        site.deliver(&format!("a{number}"));
     }
     until("the statements are logged", || statements() >= before + EVENTS);
 

@@ -16,9 +16,10 @@ mod sizes;
 mod suite;
 mod trimming;
 
-use super::{Server, Shop};
+use super::QueueSite;
 use crate::monitoring::ready;
 use crate::support::harness::until;
+use crate::support::site::Server;
 use postbox_testkit::brokers::{self, Foreign, Target};
 use postbox_testkit::services::Kafka;
 use std::fmt::Debug;
@@ -40,11 +41,11 @@ macro_rules! on_brokers {
 }
 use on_brokers;
 
-/// A new topic, and a shop whose stream writes to it and whose consumer reads it.
+/// A new topic, and a site whose stream writes to it and whose consumer reads it.
 ///
-/// A `Shop` has an outbox in SQLite, and a database with the queue of the consumer `billing`.
+/// A `QueueSite` has an outbox in SQLite, and a database with the queue of the consumer `billing`.
 struct Scene {
-    shop: Shop,
+    site: QueueSite,
     sink: &'static str,
     topic: String,
     /// The connector's settings, as TOML.
@@ -85,13 +86,13 @@ impl Scene {
         runtime: Runtime,
     ) -> Scene {
         let (topic, options) = target.as_ref().map_or_else(kafka_topic, |target| (target.topic(), target.options()));
-        // `direct` configures a shop without a broker, and `configure` replaces that configuration below.
-        let mut shop = Shop::direct(server, "");
+        // `direct` configures a site without a broker, and `configure` replaces that configuration below.
+        let mut site = QueueSite::direct(server, "");
         for (name, value) in target.iter().flat_map(|target| target.environment()) {
-            shop.folder = shop.folder.env(name, &value);
+            site.folder.set_env(name, &value);
         }
 
-        let scene = Scene { shop, sink, topic, options, target, runtime };
+        let scene = Scene { site, sink, topic, options, target, runtime };
         scene.configure(&scene.topic, consumer);
         scene
     }
@@ -104,7 +105,7 @@ impl Scene {
         // The tests share one Kafka broker, where they would all use the default group, `billing`.
         let group = if *sink == "kafka" { format!("group = '{}'\n", self.topic) } else { String::new() };
         // `lease` is the lease of a worker, which must not expire while a test holds events.
-        self.shop.configure(
+        self.site.configure(
             &format!("sink = '{sink}'\nroutes = [{{ topic = '{}' }}]\n[stream.main.{sink}]\n{options}", self.topic),
             &format!(
                 "from = '{from}'\ntopics = ['{topic}']\nlease = '1h'\n{group}{consumer}\n[receive.billing.{from}]\n{options}"
@@ -112,16 +113,16 @@ impl Scene {
         );
 
         // `relay.toml` has the same stream without the consumer, so that its relay starts no receiver.
-        let config = std::fs::read_to_string(self.shop.folder.file("postbox.toml")).unwrap();
+        let config = std::fs::read_to_string(self.site.folder.file("postbox.toml")).unwrap();
         let (source, rest) = config.split_once("[sources.billing]").unwrap();
         let (_, rest) = rest.split_once("[stream.main]").unwrap();
         let (stream, _) = rest.split_once("[receive.billing]").unwrap();
-        std::fs::write(self.shop.folder.file("relay.toml"), format!("{source}[stream.main]{stream}")).unwrap();
+        std::fs::write(self.site.folder.file("relay.toml"), format!("{source}[stream.main]{stream}")).unwrap();
     }
 
     /// Runs a relay until it has sent all of the outbox's events to the broker.
     fn relay(&self) {
-        let folder = &self.shop.folder;
+        let folder = &self.site.folder;
         let relay = folder.relay(&["--config", "relay.toml"]);
         relay.stderr.wait_for("lease acquired");
 
@@ -134,28 +135,28 @@ impl Scene {
 
     /// Sends events such as `a1 a2 b1` through the outbox to the broker.
     fn send(&self, names: &str) {
-        self.shop.publish(names);
+        self.site.publish(names);
         self.relay();
     }
 
     /// Runs a receiver until exactly these events are applied.
     fn receives(&self, names: &str) {
-        let receiver = self.shop.receiver();
-        assert_eq!(self.shop.apply(names.split(' ').count()), names);
+        let receiver = self.site.receiver();
+        assert_eq!(self.site.apply(names.split(' ').count()), names);
         ready(&receiver);
         receiver.stop();
 
         // A worker finds no further event, such as a duplicate.
-        assert_eq!(self.shop.take(1).events, "");
+        assert_eq!(self.site.take(1).events, "");
     }
 
     /// The errors of the gap events, oldest first.
     fn gaps(&self) -> Vec<String> {
-        self.shop.sql("SELECT error FROM postbox.queue WHERE event_type = 'postbox.gap' ORDER BY id").concat()
+        self.site.sql("SELECT error FROM postbox.queue WHERE event_type = 'postbox.gap' ORDER BY id").concat()
     }
 
     fn check(&self) -> String {
-        self.shop.folder.ok(&["check"]).stdout
+        self.site.folder.ok(&["check"]).stdout
     }
 }
 

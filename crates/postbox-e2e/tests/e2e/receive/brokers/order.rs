@@ -6,15 +6,16 @@
 //! `scene.write` produces `a` to the first partition, `b` to the second, and so on.
 //! A topic starts with three partitions. `foreign` builds a message from a producer other than postbox.
 
-use super::{Scene, Server, foreign};
+use super::{Scene, foreign};
 use crate::monitoring::ready;
 use crate::support::harness::{DEADLINE, until};
+use crate::support::site::{Server, on_both};
 use postbox_testkit::brokers::Foreign;
 use rdkafka::producer::Producer;
 
 const WAITING: &str = "new partitions wait";
 
-crate::receive::on_both! {
+on_both! {
     a_switch_between_the_queue_and_kafka_keeps_the_lane
     a_shared_kafka_key_does_not_change_the_lane
 }
@@ -22,7 +23,7 @@ crate::receive::on_both! {
 #[test]
 fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
     let scene = Scene::new("kafka", "batch_max = 50");
-    let shop = &scene.shop;
+    let site = &scene.site;
     // The receiver runs once and applies `a0`, so that its stored position has the original three partitions.
     scene.write("a0");
     scene.receives("a0");
@@ -30,7 +31,7 @@ fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
     // The payloads have 8 kB, so the old partitions take many fetches, and a new one could overtake them. The event type
     // records the order of writing.
     let send = |first: u32, last: u32| {
-        shop.outbox_sql(&format!(
+        site.outbox_sql(&format!(
             "WITH RECURSIVE numbers (n) AS (SELECT {first} UNION ALL SELECT n + 1 FROM numbers WHERE n < {last})
              INSERT INTO postbox_outbox (aggregate_type, aggregate_id, event_type, payload)
              SELECT 'order', n % 40, n, json_quote(hex(randomblob(4000)))
@@ -46,14 +47,14 @@ fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
     scene.set_partitions(12);
     send(1601, 1640);
 
-    let _receiver = shop.receiver();
-    until("all are stored", || shop.received() == 1641);
+    let _receiver = site.receiver();
+    until("all are stored", || site.received() == 1641);
 
     let swapped = "SELECT count(DISTINCT a.lane)
                    FROM postbox.queue a
                    JOIN postbox.queue b ON b.lane = a.lane AND b.id > a.id
                    WHERE b.event_type::int < a.event_type::int";
-    assert_eq!(shop.sql(swapped), [["0"]]);
+    assert_eq!(site.sql(swapped), [["0"]]);
 }
 
 /// The producer learns of the new partition later than the receiver does. An open transaction holds the receiver back in
@@ -61,8 +62,8 @@ fn a_kafka_topic_may_grow_twice_while_the_receiver_is_down() {
 #[test]
 fn a_new_kafka_partition_waits_for_the_old_ones_across_a_restart() {
     let scene = Scene::new("kafka", "fields.aggregate_id = 'header:aggregate_id'");
-    let shop = &scene.shop;
-    let receiver = shop.receiver();
+    let site = &scene.site;
+    let receiver = site.receiver();
     ready(&receiver);
     // Four is no multiple of three, so the receiver warns. That shows that it has noticed the growth.
     scene.set_partitions(4);
@@ -83,36 +84,36 @@ fn a_new_kafka_partition_waits_for_the_old_ones_across_a_restart() {
 
     // The other old partitions are still read meanwhile.
     scene.write("b1");
-    assert_eq!(shop.apply(1), "b1");
+    assert_eq!(site.apply(1), "b1");
     receiver.stop();
 
-    let receiver = shop.receiver();
+    let receiver = site.receiver();
     receiver.stderr.wait_for(WAITING);
     producer.abort_transaction(DEADLINE).unwrap();
-    assert_eq!(shop.apply(2), "a1 a2");
+    assert_eq!(site.apply(2), "a1 a2");
 }
 
 /// Queues the `count` events that `publish` writes. `transport` is `queue`, or the name of an envelope on Kafka.
 fn deliver_with(scene: &Scene, transport: &str, count: usize, publish: impl FnOnce()) {
-    let shop = &scene.shop;
+    let site = &scene.site;
     if transport == "queue" {
-        shop.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
+        site.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
     } else {
         scene.configure(&scene.topic, "");
-        let file = shop.folder.file("postbox.toml");
+        let file = site.folder.file("postbox.toml");
         let config = std::fs::read_to_string(&file).unwrap();
         std::fs::write(file, config.replace("{ topic =", &format!("{{ envelope = '{transport}', topic ="))).unwrap();
     }
 
-    let expected = shop.received() + count;
+    let expected = site.received() + count;
     publish();
-    let relay = shop.folder.relay(&[]);
-    until("the events are received", || shop.received() == expected);
+    let relay = site.folder.relay(&[]);
+    until("the events are received", || site.received() == expected);
     relay.stop();
 }
 
 fn deliver(scene: &Scene, transport: &str, names: &str) {
-    deliver_with(scene, transport, names.split(' ').count(), || scene.shop.publish(names));
+    deliver_with(scene, transport, names.split(' ').count(), || scene.site.publish(names));
 }
 
 fn count_lanes(scene: &Scene, id: &str) -> usize {
@@ -121,7 +122,7 @@ fn count_lanes(scene: &Scene, id: &str) -> usize {
          FROM postbox.queue
          WHERE aggregate_type = 'order' AND aggregate_id = '{id}'"
     );
-    scene.shop.sql(&lanes)[0][0].parse().unwrap()
+    scene.site.sql(&lanes)[0][0].parse().unwrap()
 }
 
 /// A CloudEvent on Kafka gets its lane from its topic, and other messages get theirs from their aggregate type. An event
@@ -137,7 +138,7 @@ fn a_switch_between_the_queue_and_kafka_keeps_the_lane(server: Server) {
     assert_eq!(["a", "b", "c"].map(|id| count_lanes(&scene, id)), [1; 3]);
 
     // No lease is completed, so each lane yields only its first event. A fourth event would reveal a second lane.
-    let due = [(); 4].map(|()| scene.shop.take(1).events);
+    let due = [(); 4].map(|()| scene.site.take(1).events);
     assert_eq!(due, ["a1", "b1", "c1", ""]);
 }
 
@@ -148,7 +149,7 @@ fn a_shared_kafka_key_does_not_change_the_lane(server: Server) {
                    VALUES ('payment', 'a', 'requested', '{}')";
 
     deliver(&scene, "queue", "a1");
-    deliver_with(&scene, "cloudevents-binary", 1, || scene.shop.outbox_sql(payment));
+    deliver_with(&scene, "cloudevents-binary", 1, || scene.site.outbox_sql(payment));
     deliver(&scene, "cloudevents-binary", "a2");
 
     assert_eq!(count_lanes(&scene, "a"), 1);

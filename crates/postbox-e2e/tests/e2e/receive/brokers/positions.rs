@@ -8,9 +8,10 @@
 //! `lose_commits` returns the consumer's rows to the last `back_up`; `restore` also recreates `queue_topic`, as a dump
 //! does.
 
-use super::{Scene, Server, foreign, numbered, on_brokers};
+use super::{Scene, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::{DEADLINE, until};
+use crate::support::site::Server;
 use async_nats::jetstream::stream::{Config, RetentionPolicy};
 use postbox_testkit::brokers::nats::{self, Nats};
 use postbox_testkit::services::{PgVersion, Postgres};
@@ -40,23 +41,23 @@ fn a_restored_mysql_database_rewinds() {
 }
 
 fn assert_rewinds(scene: &Scene) {
-    let shop = &scene.shop;
-    let receiver = shop.receiver();
+    let site = &scene.site;
+    let receiver = site.receiver();
     scene.write(&numbered(1..=50));
-    shop.apply(50);
-    shop.back_up();
+    site.apply(50);
+    site.back_up();
     scene.write(&numbered(51..=100));
-    shop.apply(50);
+    site.apply(50);
 
-    shop.lose_commits();
-    assert_eq!(shop.apply(50), numbered(51..=100), "while the topic is idle");
+    site.lose_commits();
+    assert_eq!(site.apply(50), numbered(51..=100), "while the topic is idle");
 
-    shop.lose_commits();
+    site.lose_commits();
     scene.write(&numbered(101..=150));
-    assert_eq!(shop.apply(100), numbered(51..=150), "before anything newer");
+    assert_eq!(site.apply(100), numbered(51..=150), "before anything newer");
 
     receiver.stop();
-    shop.lose_commits();
+    site.lose_commits();
     scene.receives(&numbered(51..=150));
     assert_eq!(scene.gaps(), NO_GAPS);
 }
@@ -64,40 +65,40 @@ fn assert_rewinds(scene: &Scene) {
 /// The backup has no position to rewind to, so an operator must choose one with `postbox seek`.
 fn a_restore_from_before_the_first_read_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    scene.shop.back_up();
+    scene.site.back_up();
     scene.move_group_to_start();
     scene.write("a1");
     scene.receives("a1");
 
-    scene.shop.lose_commits();
-    let _receiver = scene.shop.receiver();
+    scene.site.lose_commits();
+    let _receiver = scene.site.receiver();
     until("the gap is stored", || scene.gaps().concat().contains("postbox seek"));
 
-    scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
-    assert_eq!(scene.shop.apply(1), "a1");
+    scene.site.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
+    assert_eq!(scene.site.apply(1), "a1");
 }
 
 /// These brokers delete a message once it is acknowledged, so the receiver cannot rewind and can only report the loss.
 fn a_queue_leaves_a_gap_for_lost_commits(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let shop = &scene.shop;
+    let site = &scene.site;
     scene.write("a1");
     scene.receives("a1");
-    shop.back_up();
+    site.back_up();
 
-    let receiver = shop.receiver();
+    let receiver = site.receiver();
     scene.write("a2");
-    assert_eq!(shop.apply(1), "a2");
+    assert_eq!(site.apply(1), "a2");
     assert_eq!(scene.gaps(), NO_GAPS);
 
-    shop.lose_commits();
+    site.lose_commits();
     until("the running receiver notices", || scene.gaps().concat().contains("has lost commits"));
     receiver.stop();
 
-    shop.restore();
-    let _receiver = shop.receiver();
+    site.restore();
+    let _receiver = site.receiver();
     until("a new receiver notices", || scene.gaps().concat().contains("was restored"));
-    shop.folder.run(&["seek", "billing", "--to", "start"]).failed_with(2, &["has no position"]);
+    site.folder.run(&["seek", "billing", "--to", "start"]).failed_with(2, &["has no position"]);
 }
 
 /// A promoted standby may lack the last commits, which RabbitMQ cannot deliver again. A second start adds no second gap.
@@ -106,14 +107,14 @@ fn full_tier_a_promoted_standby_leaves_a_gap_behind_a_queue() {
     let primary = Postgres::start(PgVersion::installed()).unwrap();
     let mut scene = Scene::new("rabbitmq", "");
     let mut gaps_on = |server: &Postgres| {
-        scene.shop.url = server.url("postgres");
+        scene.site.url = server.url("postgres");
         scene.configure(&scene.topic, "");
-        scene.shop.folder.ok(&["migrate"]);
+        scene.site.folder.ok(&["migrate"]);
 
-        let receiver = scene.shop.receiver();
+        let receiver = scene.site.receiver();
         ready(&receiver);
         receiver.stop();
-        scene.shop.status()["dead"].clone()
+        scene.site.status()["dead"].clone()
     };
     assert_eq!(gaps_on(&primary), 0);
 
@@ -127,7 +128,7 @@ fn full_tier_a_promoted_standby_leaves_a_gap_behind_a_queue() {
 fn a_lost_group_continues_where_it_was(sink: &'static str) {
     let scene = Scene::new(sink, "begin = 'now'");
     scene.write("a1");
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     ready(&receiver);
     receiver.stop();
 
@@ -142,16 +143,16 @@ fn a_lost_group_continues_where_it_was(sink: &'static str) {
 /// When the receiver wakes up, the new topic is already longer than the stored position.
 fn a_recreated_topic_is_read_from_its_start(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     scene.write(&numbered(1..=20));
-    scene.shop.apply(20);
+    scene.site.apply(20);
 
     receiver.signal("STOP");
     scene.recreate();
     scene.write(&numbered(21..=70));
     receiver.signal("CONT");
 
-    assert_eq!(scene.shop.apply(50), numbered(21..=70));
+    assert_eq!(scene.site.apply(50), numbered(21..=70));
     assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
 }
 
@@ -169,21 +170,21 @@ fn a_recreated_redis_stream_may_repeat_its_ids() {
 /// The receiver has inspected the old topic, and is storing what it found there.
 fn a_topic_recreated_during_startup_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let shop = &scene.shop;
+    let site = &scene.site;
     scene.write("a1");
     scene.receives("a1");
     scene.write("a2");
     scene.delete_group();
 
     let (holder, connection) =
-        scene.runtime.block_on(tokio_postgres::connect(&shop.url, tokio_postgres::NoTls)).unwrap();
+        scene.runtime.block_on(tokio_postgres::connect(&site.url, tokio_postgres::NoTls)).unwrap();
     scene.runtime.spawn(connection);
     let run = |sql| scene.runtime.block_on(holder.execute(sql, &[])).unwrap();
     run("BEGIN");
     run("LOCK TABLE postbox.queue_topic IN SHARE MODE");
 
     // The lock stops the receiver at its first write, so that the topic can be replaced at exactly that point.
-    let _receiver = shop.receiver();
+    let _receiver = site.receiver();
     let waiting = "SELECT 1
                    FROM pg_locks
                    WHERE NOT granted
@@ -194,7 +195,7 @@ fn a_topic_recreated_during_startup_leaves_a_gap(sink: &'static str) {
     scene.write("a3 a4");
     run("COMMIT");
 
-    assert_eq!(shop.apply(2), "a3 a4");
+    assert_eq!(site.apply(2), "a3 a4");
     assert_eq!(scene.gaps().len(), 1, "{:?}", scene.gaps());
 }
 
@@ -202,7 +203,7 @@ fn a_topic_recreated_after_a_seek_leaves_a_gap(sink: &'static str) {
     let scene = Scene::new(sink, "");
     scene.write("a1");
     scene.receives("a1");
-    scene.shop.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
+    scene.site.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
 
     scene.write("a2");
     scene.recreate();
@@ -232,7 +233,7 @@ fn only_unread_messages_leave_a_gap(sink: &'static str) {
 
     scene.write("a8");
     scene.trim(0);
-    let _receiver = scene.shop.receiver();
+    let _receiver = scene.site.receiver();
     until("an empty topic has its gap too", || scene.gaps().len() == 2);
 }
 
@@ -287,31 +288,31 @@ fn an_adopted_group_can_only_rewind_the_consumer(sink: &'static str) {
 
 fn seek_previews_and_moves_a_running_receiver(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let shop = &scene.shop;
-    let seek = |to: &str, flag: &str| shop.folder.ok(&["seek", "billing", "--to", to, flag]).stderr;
+    let site = &scene.site;
+    let seek = |to: &str, flag: &str| site.folder.ok(&["seek", "billing", "--to", to, flag]).stderr;
 
     scene.write("a1");
     scene.receives("a1");
 
     scene.write("a2");
     assert!(seek("end", "--dry-run").contains("SKIPS"));
-    shop.folder.run(&["seek", "billing", "--to", "end"]).failed_with(2, &["--yes"]);
-    shop.folder.run(&["seek", "billing", "--to", "2999-01-01"]).failed_with(2, &["in the future"]);
+    site.folder.run(&["seek", "billing", "--to", "end"]).failed_with(2, &["--yes"]);
+    site.folder.run(&["seek", "billing", "--to", "2999-01-01"]).failed_with(2, &["in the future"]);
     let between = jiff::Timestamp::now().to_string();
     scene.write("a3");
 
     seek("end", "--yes");
     scene.write("a4");
-    let _receiver = shop.receiver();
-    assert_eq!(shop.apply(1), "a4");
+    let _receiver = site.receiver();
+    assert_eq!(site.apply(1), "a4");
 
     // Each seek reaches one of the skipped events. The inbox drops the others as duplicates.
     for (to, name) in [(&*between, "a3"), ("start", "a2")] {
         assert!(seek(to, "--yes").contains("reads messages again"));
-        assert_eq!(shop.apply(1), name);
+        assert_eq!(site.apply(1), name);
     }
     assert_eq!(scene.gaps(), NO_GAPS);
-    assert_eq!(shop.sql("SELECT count(*) FROM postbox.queue_operation WHERE verb = 'seek'"), [["3"]]);
+    assert_eq!(site.sql("SELECT count(*) FROM postbox.queue_operation WHERE verb = 'seek'"), [["3"]]);
 }
 
 #[test]
@@ -323,16 +324,16 @@ fn seek_does_not_go_back_past_a_change_of_ids_on_postgres_or_mysql() {
 
         scene.write("a1");
         scene.receives("a1");
-        scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--dry-run"]);
+        scene.site.folder.ok(&["seek", "billing", "--to", "start", "--dry-run"]);
 
         // Ids now come from the position in the broker, so the inbox would not recognize `a1` if it were read again.
         scene.configure(&scene.topic, "fields.event_id = 'position'");
-        scene.shop.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
+        scene.site.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
         scene.write("a2");
         scene.receives("a2");
-        scene.shop.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
+        scene.site.folder.run(without_allow_repeats).failed_with(1, &["--allow-repeats"]);
 
-        scene.shop.folder.ok(&seek);
+        scene.site.folder.ok(&seek);
         scene.receives("a1");
     }
 }
@@ -365,7 +366,7 @@ fn a_nats_stream_is_read_from_where_it_diverged() {
     let scene = Scene::new("nats", "");
     scene.write("a1");
     scene.receives("a1");
-    scene.shop.sql(
+    scene.site.sql(
         r#"UPDATE postbox.queue_topic SET position = position::jsonb || '{"sequence": 2, "checked": 2}';
            DELETE FROM postbox.inbox"#,
     );
@@ -393,7 +394,7 @@ fn a_nats_leaf_node_has_a_position_only_if_every_reply_fits() {
         scene.configure(&scene.topic, "");
 
         scene.receives("a1");
-        assert_eq!(scene.shop.sql("SELECT count(position) FROM postbox.queue_topic"), [[positions]]);
+        assert_eq!(scene.site.sql("SELECT count(position) FROM postbox.queue_topic"), [[positions]]);
         assert_eq!(scene.check().contains("or less"), positions == "0");
     }
 }
@@ -410,11 +411,11 @@ fn a_kafka_group_may_be_past_an_open_transaction() {
     scene.produce_with(&producer, &[foreign("a2")]);
     scene.move_group_to_end();
 
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     ready(&receiver);
     producer.commit_transaction(DEADLINE).unwrap();
     scene.write("a3");
-    assert_eq!(scene.shop.apply(1), "a3");
+    assert_eq!(scene.site.apply(1), "a3");
     assert_eq!(scene.gaps(), NO_GAPS);
 }
 
@@ -422,7 +423,7 @@ fn a_kafka_group_may_be_past_an_open_transaction() {
 fn a_second_nats_stream_under_the_wildcard_is_reported() {
     let scene = Scene::new("nats", "");
     scene.configure(&format!("*.{}", scene.nats_stream()), "");
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     ready(&receiver);
 
     let name = format!("second-{}", scene.nats_stream());
@@ -435,18 +436,18 @@ fn a_second_nats_stream_under_the_wildcard_is_reported() {
 fn other_nats_subjects_may_expire_beside_an_idle_consumer() {
     let scene = Scene::new("nats", "");
     scene.add_subjects();
-    let _receiver = scene.shop.receiver();
+    let _receiver = scene.site.receiver();
     scene.write("a1");
-    scene.shop.apply(1);
+    scene.site.apply(1);
 
     scene.nats().request(&format!("{}.other", scene.topic), &foreign("b1"));
     // `checked` is the sequence number up to which the receiver has looked for gaps.
     let read_checked = "SELECT position::json ->> 'checked' FROM postbox.queue_topic";
-    until("the receiver has passed the other subject's message", || scene.shop.sql(read_checked) == [["2"]]);
+    until("the receiver has passed the other subject's message", || scene.site.sql(read_checked) == [["2"]]);
     scene.trim(0);
 
     scene.write("a2");
-    assert_eq!(scene.shop.apply(1), "a2");
+    assert_eq!(scene.site.apply(1), "a2");
     assert_eq!(scene.gaps(), NO_GAPS);
 }
 
@@ -454,10 +455,10 @@ fn other_nats_subjects_may_expire_beside_an_idle_consumer() {
 fn a_restore_leaves_a_gap_if_nats_deletes_on_ack() {
     for retention in [RetentionPolicy::WorkQueue, RetentionPolicy::Interest] {
         let scene = Scene::at("nats", "", nats::Stream::shared(Config { retention, ..Config::default() }));
-        let receiver = scene.shop.receiver();
+        let receiver = scene.site.receiver();
         ready(&receiver);
         receiver.stop();
-        scene.shop.back_up();
+        scene.site.back_up();
 
         for name in ["a1", "a2"] {
             scene.write(name);
@@ -466,7 +467,7 @@ fn a_restore_leaves_a_gap_if_nats_deletes_on_ack() {
         assert_eq!(scene.gaps(), NO_GAPS);
 
         scene.write("a3");
-        scene.shop.lose_commits();
+        scene.site.lose_commits();
         scene.receives("a3");
         assert_eq!(scene.gaps().len(), 1);
     }
@@ -500,7 +501,7 @@ fn the_permissions_of_release_0_3_still_suffice() {
             scene.write(&names);
             scene.receives(&names);
         }
-        assert!(scene.shop.folder.run(&["check"]).stdout.contains(hint));
+        assert!(scene.site.folder.run(&["check"]).stdout.contains(hint));
         assert_eq!(scene.gaps(), NO_GAPS);
     }
 }

@@ -7,8 +7,9 @@
 //! messages. `a2` names an event of the aggregate `a`. `scene.write` produces straight to the broker, and `scene.receives`
 //! asserts that exactly the given events are then applied.
 
-use super::{Scene, Server, foreign, numbered, on_brokers};
+use super::{Scene, foreign, numbered, on_brokers};
 use crate::kafka::topic_name;
+use crate::support::site::Server;
 use postbox_testkit::services::Kafka;
 use serde_json::json;
 
@@ -20,8 +21,8 @@ impl Scene {
     /// Empties the inbox, as if every message so far were older than its retention. The horizon records up to which time
     /// the inbox has forgotten ids.
     fn expire_inbox(&self) {
-        let now = if self.shop.server == Server::Postgres { "now()" } else { "utc_timestamp(6)" };
-        self.shop.sql(&format!(
+        let now = if self.site.server.is_postgres() { "now()" } else { "utc_timestamp(6)" };
+        self.site.sql(&format!(
             "DELETE FROM postbox.inbox;
              DELETE FROM postbox.inbox_horizon;
              INSERT INTO postbox.inbox_horizon (consumer, forgotten_until) VALUES ('billing', {now})"
@@ -29,7 +30,7 @@ impl Scene {
     }
 
     fn seek(&self, to: &str, flags: &[&str]) -> String {
-        self.shop.folder.ok(&[&["seek", "billing", "--yes", "--to", to], flags].concat()).stderr
+        self.site.folder.ok(&[&["seek", "billing", "--yes", "--to", to], flags].concat()).stderr
     }
 }
 
@@ -51,10 +52,10 @@ fn assert_repeats_are_discarded(scene: &Scene) {
 
     scene.move_group_to_start();
     scene.receives("a3");
-    assert_eq!(scene.shop.states(), "a1:discarded a2:discarded");
+    assert_eq!(scene.site.states(), "a1:discarded a2:discarded");
 
-    scene.shop.events("retry", &["--state", "discarded", "--error", "may have been applied"]);
-    assert_eq!(scene.shop.apply(2), "a1 a2");
+    scene.site.events("retry", &["--state", "discarded", "--error", "may have been applied"]);
+    assert_eq!(scene.site.apply(2), "a1 a2");
 }
 
 fn a_seek_repeats_only_with_consent(sink: &'static str) {
@@ -74,7 +75,7 @@ fn a_seek_repeats_only_with_consent(sink: &'static str) {
         assert!(preview.contains("--allow-repeats"), "{preview}");
     }
     scene.receives("a3");
-    assert_eq!(scene.shop.states(), "a1:discarded a2:discarded");
+    assert_eq!(scene.site.states(), "a1:discarded a2:discarded");
 }
 
 fn an_old_unread_message_is_applied(sink: &'static str) {
@@ -101,14 +102,14 @@ fn new_records_of_a_truncated_kafka_partition_are_read() {
     scene.write("a1");
     scene.receives("a1");
 
-    let stored = scene.shop.sql("SELECT position FROM postbox.queue_topic");
+    let stored = scene.site.sql("SELECT position FROM postbox.queue_topic");
     let mut position: serde_json::Value = stored[0][0].parse().unwrap();
     // For partition 0, `next` is the offset to read, and records before `furthest` count as repeats. `last` is the last
     // record read, which the reader verifies to detect a truncation.
     position["next"]["0"] = 11.into();
     position["furthest"]["0"] = 11.into();
     position["last"]["0"]["offset"] = 10.into();
-    scene.shop.sql(&format!("UPDATE postbox.queue_topic SET position = '{position}'"));
+    scene.site.sql(&format!("UPDATE postbox.queue_topic SET position = '{position}'"));
     assert!(scene.delete_group());
 
     // The new records extend past the stored position, so that offset is valid again. Continuing there would skip ten.
@@ -154,7 +155,7 @@ fn reconcile_cannot_verify_what_the_inbox_has_forgotten() {
     scene.receives("a1");
     scene.expire_inbox();
 
-    let run = scene.shop.folder.run(&["reconcile", "--since", "1h", "--consumer", "billing"]);
+    let run = scene.site.folder.run(&["reconcile", "--since", "1h", "--consumer", "billing"]);
     // Code 4 means that no event is known to be missing, but that some cannot be checked.
     assert_eq!(run.code, Some(4), "{run:?}");
 }
@@ -184,7 +185,7 @@ fn check_compares_a_topic_with_the_inbox(sink: &'static str) {
     let report = scene.check();
     assert!(report.contains("the broker keeps messages for 90d"), "{report}");
 
-    scene.shop.sql(
+    scene.site.sql(
         "CREATE OR REPLACE FUNCTION postbox.inbox_retention() RETURNS interval
          LANGUAGE sql STABLE PARALLEL SAFE
          RETURN interval '91 days'",

@@ -7,8 +7,9 @@
 //! A receiver moves a broker's messages into a consumer's queue table. A gap is a dead event that reports possibly missed
 //! messages.
 
-use super::{Scene, Server, anonymous, foreign};
+use super::{Scene, anonymous, foreign};
 use crate::support::harness::{Running, eventually};
+use crate::support::site::Server;
 use postbox_engine::Rng;
 use postbox_testkit::brokers::Foreign;
 use postbox_testkit::brokers::nats::{self, Nats};
@@ -167,7 +168,7 @@ impl Run<'_> {
 
     fn ensure_receiver(&mut self) {
         if self.receiver.is_none() {
-            self.receiver = Some(self.scene.shop.receiver());
+            self.receiver = Some(self.scene.site.receiver());
         }
     }
 
@@ -214,7 +215,7 @@ impl Run<'_> {
     }
 
     fn back_up(&mut self) {
-        self.scene.shop.back_up();
+        self.scene.site.back_up();
         self.applied_in_backup = self.applied.clone();
     }
 
@@ -223,9 +224,9 @@ impl Run<'_> {
         // have forgotten them, so it must report a gap. A receiver that starts later cannot notice reset rows there, so
         // `restore` also recreates tables, as a dump does.
         if self.is_log() {
-            self.scene.shop.lose_commits();
+            self.scene.site.lose_commits();
         } else {
-            self.scene.shop.restore();
+            self.scene.site.restore();
             self.allow_loss_of_all_but(0);
         }
         self.applied = self.applied_in_backup.clone();
@@ -271,9 +272,9 @@ impl Run<'_> {
     }
 
     fn apply(&mut self) {
-        let lease = self.scene.shop.take(100);
+        let lease = self.scene.site.take(100);
         if !lease.events.is_empty() {
-            self.applied.extend(self.scene.shop.complete(lease).split(' ').map(Into::into));
+            self.applied.extend(self.scene.site.complete(lease).split(' ').map(Into::into));
         }
     }
 
@@ -311,10 +312,10 @@ impl Run<'_> {
             self.require(previous < Some(number), &format!("{name} is repeated or late"));
         }
 
-        let shop = &self.scene.shop;
+        let site = &self.scene.site;
         // With `dead = 'skip'`, a dead event is stored in the state `skipped`.
-        let dead = shop.sql("SELECT headers FROM postbox.queue WHERE state = 'skipped'").concat().concat();
-        let gaps = shop.folder.json(&["events", "list", "--consumer", "billing", "--type", "postbox.gap", "--json"]);
+        let dead = site.sql("SELECT headers FROM postbox.queue WHERE state = 'skipped'").concat().concat();
+        let gaps = site.folder.json(&["events", "list", "--consumer", "billing", "--type", "postbox.gap", "--json"]);
         let last_gap = gaps[0]["written_at"].as_str().map(|at| at.parse::<jiff::Timestamp>().unwrap());
 
         let mut lost = 0;

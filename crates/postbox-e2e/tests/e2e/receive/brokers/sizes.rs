@@ -5,9 +5,10 @@
 //! A receiver moves a broker's messages into a consumer's queue table. A gap is a dead event that reports possibly missed
 //! messages. `a2` names an event of the aggregate `a`. `apply(n)` completes n events as a worker, and returns their names.
 
-use super::{Scene, Server, foreign, numbered, on_brokers};
+use super::{Scene, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::{Running, until};
+use crate::support::site::Server;
 use postbox_testkit::brokers::nats::{self, Nats};
 use postbox_testkit::brokers::rabbitmq::RabbitMq;
 use postbox_testkit::brokers::{Foreign, redis::Redis};
@@ -60,7 +61,7 @@ fn full_tier_a_backlog_of_mixed_sizes_needs_little_memory(sink: &'static str) {
 
 /// Small messages come first, so that no reader expects the large ones. The first receiver of each round is killed.
 fn drains_backlogs(scene: &Scene, largest: usize) {
-    let shop = &scene.shop;
+    let site = &scene.site;
     let megabytes = std::env::var("RECEIVE_MEGABYTES").map_or(ROUND_MEGABYTES, |text| text.parse().unwrap());
     let half_round_bytes = (ROUND_MEGABYTES << 20) / 2;
 
@@ -85,19 +86,19 @@ fn drains_backlogs(scene: &Scene, largest: usize) {
         let begun = std::time::Instant::now();
         let peaks = [before + MESSAGES_BEFORE_KILL, before + sizes.len()].map(|goal| {
             // Dropping the receiver at the end of this closure kills it.
-            let receiver = shop.receiver();
+            let receiver = site.receiver();
             // Each step has its own deadline, so that only a stall fails the test, however long the round takes.
-            while let received = shop.received()
+            while let received = site.received()
                 && received < goal
             {
-                until("more is received", || shop.received() > received);
+                until("more is received", || site.received() > received);
             }
             assert_memory_bounded(&receiver) >> 20
         });
         eprintln!("{}: round {round} took {:.1?}, with peaks of {peaks:?} MB", scene.sink, begun.elapsed());
 
         // Every byte is stored once, no event is dead, and the numbers of each aggregate ascend.
-        let stored = shop.sql(
+        let stored = site.sql(
             "SELECT sum(bytes), bool_and(state = 'new' AND number > previous)
              FROM (
                SELECT length(payload) AS bytes, state, number, lag(number, 1, -1) OVER (PARTITION BY lane ORDER BY id) AS previous
@@ -119,13 +120,13 @@ fn full_tier_a_huge_message_is_dead_but_intact(sink: &'static str) {
         _ => scene.produce(&messages),
     }
 
-    let receiver = scene.shop.receiver();
-    assert_eq!(scene.shop.apply(2), "a1 a3");
+    let receiver = scene.site.receiver();
+    assert_eq!(scene.site.apply(2), "a1 a3");
 
     if sink == "kafka" {
         scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &messages[3..]);
     }
-    assert_eq!(scene.shop.apply(1), "a5");
+    assert_eq!(scene.site.apply(1), "a5");
 
     eprintln!("{sink}: a peak of {} MB", assert_memory_bounded(&receiver) >> 20);
     assert!(scene.gaps().concat().contains("was left in the broker"));
@@ -133,12 +134,12 @@ fn full_tier_a_huge_message_is_dead_but_intact(sink: &'static str) {
 
     // This follows the gap's hint. `a2` is a duplicate when it is read again, so it stays dead.
     scene.configure(&scene.topic, "event_bytes_max = '200MB'");
-    scene.shop.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
-    let _receiver = scene.shop.receiver();
-    until("the hint has worked", || scene.shop.states().contains("a2:dead a4:pending"));
+    scene.site.folder.ok(&["seek", "billing", "--to", "start", "--yes"]);
+    let _receiver = scene.site.receiver();
+    until("the hint has worked", || scene.site.states().contains("a2:dead a4:pending"));
 
     let whole = "SELECT payload = repeat('x', 110000000)::bytea FROM postbox.queue WHERE event_type = 'a2'";
-    assert_eq!(scene.shop.sql(whole), [["t"]]);
+    assert_eq!(scene.site.sql(whole), [["t"]]);
 }
 
 #[test]
@@ -148,13 +149,13 @@ fn full_tier_a_kafka_batch_that_cannot_be_expanded_is_named() {
     // A zstd batch that expands to over 224 MB stops the topic. This one is at offset 1 of partition 0.
     scene.produce_with(&scene.kafka_producer("compression.type", "zstd"), &[sized("a2", 300_000_000)]);
 
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     not_ready(&receiver, "broker", &["offsets {0: 1}", "postbox seek"]);
     assert_memory_bounded(&receiver);
 
-    scene.shop.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
+    scene.site.folder.ok(&["seek", "billing", "--to", "end", "--yes"]);
     scene.write("a3");
-    assert_eq!(scene.shop.apply(2), "a1 a3");
+    assert_eq!(scene.site.apply(2), "a1 a3");
 }
 
 /// RabbitMQ closes a connection that is not read, and counts a delivery for all of its messages.
@@ -162,39 +163,39 @@ fn a_full_queue_takes_what_the_broker_has_pushed(sink: &'static str) {
     let scene = Scene::new(sink, "events_max = 1");
     scene.produce(&Vec::from_iter((1..=60).map(|n| sized(&format!("a{n}"), 1 << 20))));
 
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     not_ready(&receiver, "full", &["is full"]);
     if sink == "rabbitmq" {
         // The reader buffers 16 MiB, so the receiver must store most of the 60 MiB although the queue is full.
-        until("the rest fits into memory", || scene.shop.received() >= 40);
+        until("the rest fits into memory", || scene.site.received() >= 40);
     }
 
-    assert_eq!(scene.shop.apply(60), numbered(1..=60));
-    assert_eq!(scene.shop.status()["duplicates"], 0);
+    assert_eq!(scene.site.apply(60), numbered(1..=60));
+    assert_eq!(scene.site.status()["duplicates"], 0);
 }
 
 #[test]
 fn full_tier_mysql_keeps_an_event_above_its_packet_size() {
     let server = MariaDb::start_with(&["--max-allowed-packet=4M"]).unwrap();
     let mut scene = Scene::on(Server::MySql, "redis", "");
-    scene.shop.database = server.create_database();
-    scene.shop.url = server.url(&scene.shop.database);
+    scene.site.database = server.create_database();
+    scene.site.url = server.url(&scene.site.database);
     scene.configure(&scene.topic, "");
 
-    let shop = &scene.shop;
-    let sql = |sql: &str| server.run("root", &format!("USE {}; {sql}", shop.database)).unwrap();
+    let site = &scene.site;
+    let sql = |sql: &str| server.run("root", &format!("USE {}; {sql}", site.database)).unwrap();
     let events = || sql("SELECT concat_ws(' ', event_type, state, length(payload)) FROM queue ORDER BY id");
-    shop.folder.ok(&["migrate"]);
+    site.folder.ok(&["migrate"]);
 
     // `a2` and `b1` exceed the packet size. They are dead with an empty payload, and their content is in `queue_piece`.
     let large = Foreign { body: b"\xff\0'".repeat(2_000_000), ..foreign("a2") }.header("note", "€".repeat(300_000));
     scene.produce(&[sized("a1", 3_500_000), large, foreign("a3"), sized("b1", 5_000_000)]);
-    let _receiver = shop.receiver();
+    let _receiver = site.receiver();
     until("all are stored", || events().trim() == "a1 new 3500000\na2 dead 0\na3 new 2\nb1 dead 0");
-    shop.folder.run(&["events", "retry", "--consumer", "billing", "--yes"]).failed_with(1, &["max_allowed_packet"]);
+    site.folder.run(&["events", "retry", "--consumer", "billing", "--yes"]).failed_with(1, &["max_allowed_packet"]);
 
     sql("SET GLOBAL max_allowed_packet = 8 * 1024 * 1024");
-    shop.events("retry", &["--type", "a2"]);
+    site.events("retry", &["--type", "a2"]);
     // A retried event has the state `suspect`. Each `€` has three bytes, so the headers have 600,000 more bytes than
     // characters.
     let whole = "SELECT payload = repeat(X'ff0027', 2000000) AND length(headers) - char_length(headers) = 600000
@@ -203,7 +204,7 @@ fn full_tier_mysql_keeps_an_event_above_its_packet_size() {
     assert_eq!(sql(whole).trim(), "1");
 
     // The retry has removed the pieces of `a2`, and the erasure must remove those of `b1`.
-    shop.folder.ok(&["events", "erase", "--aggregate", &format!("{}/b", scene.topic), "--discard", "--yes"]);
+    site.folder.ok(&["events", "erase", "--aggregate", &format!("{}/b", scene.topic), "--discard", "--yes"]);
     assert_eq!(sql("SELECT count(*) FROM queue_piece").trim(), "0");
 }
 
@@ -218,8 +219,8 @@ fn an_idle_redis_stream_causes_no_traffic() {
     };
     scene.produce(&[sized("a1", 8 << 20)]);
 
-    let receiver = scene.shop.receiver();
-    until("the entry is received", || scene.shop.received() == 1);
+    let receiver = scene.site.receiver();
+    until("the entry is received", || scene.site.received() == 1);
     ready(&receiver);
 
     // The test's own Redis commands would count as traffic. It therefore watches the lease in the database, until the
@@ -227,7 +228,7 @@ fn an_idle_redis_stream_causes_no_traffic() {
     // of 8 MiB would far exceed the bound.
     let bytes = counter("total_net_output_bytes:");
     let expiry =
-        || scene.shop.sql("SELECT expires_us / 1000000 FROM postbox.queue_receiver")[0][0].parse::<u64>().unwrap();
+        || scene.site.sql("SELECT expires_us / 1000000 FROM postbox.queue_receiver")[0][0].parse::<u64>().unwrap();
     let goal = expiry() + 11;
     until("the receiver has idled", || expiry() >= goal);
     assert!(counter("total_net_output_bytes:") - bytes < 100_000);

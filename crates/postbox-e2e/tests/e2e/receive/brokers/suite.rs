@@ -4,9 +4,10 @@
 //! `scene.send` sends events through the outbox to the broker. `apply(n)` completes n events as a worker, and returns their
 //! names. `not_ready` waits until `/readyz` gives a reason with the given words.
 
-use super::{Scene, Server, foreign, numbered, on_brokers};
+use super::{Scene, foreign, numbered, on_brokers};
 use crate::monitoring::{not_ready, ready};
 use crate::support::harness::until;
+use crate::support::site::Server;
 use postbox_testkit::brokers;
 use serde_json::{Value, json};
 
@@ -23,10 +24,10 @@ on_brokers!(a_missing_topic_is_named_everywhere);
 /// The events are in the broker before the consumer exists.
 fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
     let scene = Scene::new(sink, "");
-    let shop = &scene.shop;
+    let site = &scene.site;
     // SQS allows ten attributes, so twelve headers also test that packed headers are restored.
     let headers = Value::Object((0..12).map(|n| (format!("x-{n}"), json!(format!(" é{n}")))).collect());
-    shop.outbox_sql(&format!(
+    site.outbox_sql(&format!(
         "INSERT INTO postbox_outbox (aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload,
            payload_binary, content_type, headers)
          VALUES ('order', 'Zoë 42', 7, 'json', 2, '{{\"sum\":  1.10}}', NULL, 'application/json', '{headers}'),
@@ -35,13 +36,13 @@ fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
     ));
 
     scene.relay();
-    shop.folder.ok(&["check"]);
-    let receiver = shop.receiver();
-    until("the events are received", || shop.received() == 3);
+    site.folder.ok(&["check"]);
+    let receiver = site.receiver();
+    until("the events are received", || site.received() == 3);
 
     let columns = "event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
                    encode(payload, 'escape')";
-    let rows = shop.sql(&format!("SELECT {columns} FROM postbox.queue ORDER BY 1"));
+    let rows = site.sql(&format!("SELECT {columns} FROM postbox.queue ORDER BY 1"));
     assert_eq!(
         Vec::from_iter(rows.iter().map(|row| row.join("|"))),
         [
@@ -51,19 +52,19 @@ fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
         ]
     );
 
-    let stored = shop.sql("SELECT headers FROM postbox.queue ORDER BY event_type");
+    let stored = site.sql("SELECT headers FROM postbox.queue ORDER BY event_type");
     assert_eq!([0, 1, 2].map(|n| stored[n][0].parse::<Value>().unwrap()), [json!({}), headers, json!({})]);
 
-    shop.folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
+    site.folder.ok(&["events", "replay", "--since", "1h", "--yes"]);
     scene.relay();
-    until("the replay is dropped", || shop.status()["duplicates"].as_u64() >= Some(3));
-    assert_eq!(shop.status()["pending"], 3);
+    until("the replay is dropped", || site.status()["duplicates"].as_u64() >= Some(3));
+    assert_eq!(site.status()["pending"], 3);
     // `reconcile` fails if the consumer lacks one of the outbox's events.
-    shop.folder.ok(&["reconcile", "--consumer", "billing"]);
+    site.folder.ok(&["reconcile", "--consumer", "billing"]);
 
     ready(&receiver);
     receiver.stop();
-    assert_eq!(shop.status()["receiver"], Value::Null);
+    assert_eq!(site.status()["receiver"], Value::Null);
 }
 
 #[test]
@@ -79,35 +80,35 @@ fn eventbridge_keeps_every_field() {
 /// The first receiver holds a batch when it is killed. The standby must not start with the messages behind that batch.
 fn an_unstored_batch_keeps_its_order(sink: &'static str) {
     let scene = Scene::new(sink, "batch_max = 4");
-    let shop = &scene.shop;
-    shop.sql(REFUSE_EVENTS);
+    let site = &scene.site;
+    site.sql(REFUSE_EVENTS);
     scene.send(&numbered(1..=12));
 
-    let first = shop.receiver();
+    let first = site.receiver();
     not_ready(&first, "database", &["frozen for the audit"]);
-    let standby = shop.receiver();
+    let standby = site.receiver();
     standby
         .stderr
         .wait_until(|lines| lines.iter().any(|line| line.contains("standing by") || line.contains("receiving")));
 
     first.kill();
-    shop.sql("DROP TRIGGER no ON postbox.queue");
-    assert_eq!(shop.apply(12), numbered(1..=12));
+    site.sql("DROP TRIGGER no ON postbox.queue");
+    assert_eq!(site.apply(12), numbered(1..=12));
     ready(&standby);
 }
 
 fn a_full_queue_pauses_reading(sink: &'static str) {
     let scene = Scene::new(sink, "batch_max = 2\nevents_max = 3");
-    let shop = &scene.shop;
+    let site = &scene.site;
     scene.send(&numbered(1..=9));
 
-    let receiver = shop.receiver();
+    let receiver = site.receiver();
     not_ready(&receiver, "full", &["is full", "events_max"]);
     // The last batch of two can exceed the limit of three by one event.
-    assert!((3..=4).contains(&shop.received()), "{}", shop.received());
+    assert!((3..=4).contains(&site.received()), "{}", site.received());
 
-    assert_eq!(shop.apply(9), numbered(1..=9));
-    assert_eq!(shop.take(1).events, "");
+    assert_eq!(site.apply(9), numbered(1..=9));
+    assert_eq!(site.take(1).events, "");
     ready(&receiver);
 }
 
@@ -121,11 +122,11 @@ fn a_missing_topic_is_named_everywhere(sink: &'static str) {
     // `configure` adds the outer quotes, so this lists two topics.
     scene.configure(&format!("{missing}', '{}", scene.topic), "");
 
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     not_ready(&receiver, "broker", &[&format!("topic {missing}")]);
 
     scene.send("a1");
-    assert_eq!(scene.shop.apply(1), "a1", "the other topic is read");
+    assert_eq!(scene.site.apply(1), "a1", "the other topic is read");
 }
 
 #[test]
@@ -133,57 +134,57 @@ fn kafka_nats_and_redis_can_begin_now_but_only_once() {
     for sink in ["kafka", "nats", "redis"] {
         let scene = Scene::new(sink, "begin = 'now'");
         scene.send("a1");
-        let receiver = scene.shop.receiver();
+        let receiver = scene.site.receiver();
         ready(&receiver);
         receiver.stop();
 
         // `a2` is also sent before a receiver starts, but the position from the first start now overrides `begin`.
         scene.send("a2");
-        let _receiver = scene.shop.receiver();
-        assert_eq!(scene.shop.apply(1), "a2", "{sink}");
+        let _receiver = scene.site.receiver();
+        assert_eq!(scene.site.apply(1), "a2", "{sink}");
     }
 }
 
 #[test]
 fn redis_entries_that_were_trimmed_unread_leave_a_dead_event() {
     let scene = Scene::new("redis", "");
-    let shop = &scene.shop;
-    let receiver = shop.receiver();
+    let site = &scene.site;
+    let receiver = site.receiver();
     scene.send("a1");
-    assert_eq!(shop.apply(1), "a1");
+    assert_eq!(site.apply(1), "a1");
     receiver.stop();
 
     // Only one of the two events survives. The receiver records the loss as a dead event of the type `postbox.gap`.
     scene.send("b1 c1");
     scene.redis::<()>(&format!("XTRIM {} MAXLEN 1", scene.topic));
 
-    let _receiver = shop.receiver();
-    shop.apply(1);
-    assert_eq!([shop.take(1).events, shop.states()], ["", "postbox.gap:dead"]);
+    let _receiver = site.receiver();
+    site.apply(1);
+    assert_eq!([site.take(1).events, site.states()], ["", "postbox.gap:dead"]);
 
     // The exit code 3 reports the missing event, although the command has also queued it again.
-    shop.folder.run(&["reconcile", "--consumer", "billing", "--resend", "--yes"]).failed_with(3, &["queued 1 events"]);
+    site.folder.run(&["reconcile", "--consumer", "billing", "--resend", "--yes"]).failed_with(3, &["queued 1 events"]);
     scene.relay();
-    shop.apply(1);
-    shop.folder.ok(&["reconcile", "--consumer", "billing"]);
+    site.apply(1);
+    site.folder.ok(&["reconcile", "--consumer", "billing"]);
 }
 
 #[test]
 fn redis_losses_are_noticed_before_the_first_read_and_after_a_deletion() {
     let scene = Scene::new("redis", "");
-    let shop = &scene.shop;
+    let site = &scene.site;
 
     // The first gap stays in the queue, so the second round expects two.
     for (command, gaps) in [("XTRIM {} MAXLEN 1", 1), ("DEL {}", 2)] {
-        let receiver = shop.receiver();
+        let receiver = site.receiver();
         ready(&receiver);
         receiver.stop();
 
         scene.send("a1 a2");
         scene.redis::<()>(&command.replace("{}", &scene.topic));
 
-        let receiver = shop.receiver();
-        until("the gap is stored", || shop.states().matches("postbox.gap:dead").count() == gaps);
+        let receiver = site.receiver();
+        until("the gap is stored", || site.states().matches("postbox.gap:dead").count() == gaps);
         receiver.stop();
     }
 }
@@ -205,9 +206,9 @@ fn nats_limits_of_the_stream_are_kept_or_refused_full_tier() {
         let scene = Scene::at("nats", "", create);
         scene.send(&numbered(1..=30));
 
-        let receiver = scene.shop.receiver();
+        let receiver = scene.site.receiver();
         if inactive_threshold.is_zero() {
-            assert_eq!(scene.shop.apply(30), numbered(1..=30));
+            assert_eq!(scene.site.apply(30), numbered(1..=30));
             assert!(!receiver.stderr.text().contains("cannot receive"), "{}", receiver.stderr.text());
         } else {
             not_ready(&receiver, "broker", &["inactive_threshold"]);
@@ -227,9 +228,9 @@ fn full_tier_rabbitmq_offset_header_does_not_imply_a_stream() {
             let topic = postbox_testkit::unique_name("order");
             let scene = Scene::at("rabbitmq", "", server.queue(&topic, kind, Default::default()));
 
-            let receiver = scene.shop.receiver();
+            let receiver = scene.site.receiver();
             until("the queue is open or refused", || {
-                let status = scene.shop.status();
+                let status = scene.site.status();
                 status["backlog"] == 0 || status["stall"].is_string()
             });
 
@@ -239,9 +240,9 @@ fn full_tier_rabbitmq_offset_header_does_not_imply_a_stream() {
             if kind == "stream" {
                 not_ready(&receiver, "broker", &["is a stream"]);
             } else {
-                until("both events are received", || scene.shop.received() == 2);
-                assert_eq!(scene.shop.sql("SELECT max(headers ->> 'x-stream-offset') FROM postbox.queue"), [["7"]]);
-                assert_eq!(scene.shop.states(), "a1:pending a2:pending");
+                until("both events are received", || scene.site.received() == 2);
+                assert_eq!(scene.site.sql("SELECT max(headers ->> 'x-stream-offset') FROM postbox.queue"), [["7"]]);
+                assert_eq!(scene.site.states(), "a1:pending a2:pending");
             }
         }
     }
@@ -257,16 +258,16 @@ fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
                    [{correlation_id, <<255>>}], <<>>).";
     server.control(&["eval", publish]).unwrap();
 
-    let receiver = scene.shop.receiver();
+    let receiver = scene.site.receiver();
     not_ready(&receiver, "broker", &["message 1 from the head", "is not UTF-8", "does not try again"]);
 
     server.control(&["purge_queue", "order"]).unwrap();
     scene.send("a1");
-    assert_eq!(scene.shop.received(), 0);
+    assert_eq!(scene.site.received(), 0);
 
     receiver.stop();
-    let _receiver = scene.shop.receiver();
-    assert_eq!(scene.shop.apply(1), "a1");
+    let _receiver = scene.site.receiver();
+    assert_eq!(scene.site.apply(1), "a1");
 }
 
 /// A quorum queue redelivers messages in the order in which they were requeued. If the lower `batch_max` also lowered the
@@ -274,17 +275,17 @@ fn full_tier_rabbitmq_is_not_read_again_after_an_unreadable_message() {
 #[test]
 fn rabbitmq_keeps_order_through_crashes_with_a_lower_batch_max() {
     let scene = Scene::new("rabbitmq", "");
-    scene.shop.sql(REFUSE_EVENTS);
+    scene.site.sql(REFUSE_EVENTS);
     scene.write(&numbered(1..=30));
 
     for batch_max in [20, 5] {
         scene.configure(&scene.topic, &format!("batch_max = {batch_max}"));
-        let receiver = scene.shop.receiver();
+        let receiver = scene.site.receiver();
         receiver.stderr.wait_for("frozen for the audit");
         receiver.kill();
     }
 
-    scene.shop.sql("DROP TRIGGER no ON postbox.queue");
+    scene.site.sql("DROP TRIGGER no ON postbox.queue");
     scene.receives(&numbered(1..=30));
 }
 
@@ -297,17 +298,17 @@ fn undecodable_redis_entries_are_applied_after_their_fields_are_named() {
             scene.redis::<()>(&format!("XADD {} * id 7 number {number} kind a{number} order a", scene.topic));
         }
 
-        let shop = &scene.shop;
-        let receiver = shop.receiver();
-        until("all are dead", || shop.status()["dead"] == 3);
+        let site = &scene.site;
+        let receiver = site.receiver();
+        until("all are dead", || site.status()["dead"] == 3);
         receiver.stop();
 
         let fields = "fields = { event_id = 'json:number', event_type = 'header:kind', aggregate_id = 'json:order' }";
         scene.configure(&scene.topic, fields);
-        shop.events("retry", &[]);
+        site.events("retry", &[]);
 
-        let _receiver = shop.receiver();
-        assert_eq!(shop.apply(2), "a1 a2");
-        until("nothing is left", || shop.take(1).events.is_empty() && shop.states().is_empty());
+        let _receiver = site.receiver();
+        assert_eq!(site.apply(2), "a1 a2");
+        until("nothing is left", || site.take(1).events.is_empty() && site.states().is_empty());
     }
 }

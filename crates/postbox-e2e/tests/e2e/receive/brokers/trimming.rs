@@ -36,8 +36,8 @@ fn an_idle_relay_trims_what_every_redis_group_has_acknowledged() {
     // No receiver runs, so the test creates and moves the group `billing` itself.
     scene.move_group_to_start();
 
-    let _relay = scene.shop.folder.relay(&["--config", "relay.toml"]);
-    scene.shop.publish("a1 a2 a3 a4 a5 a6");
+    let _relay = scene.site.folder.relay(&["--config", "relay.toml"]);
+    scene.site.publish("a1 a2 a3 a4 a5 a6");
     until("all are sent", || ids(&scene).len() == 6);
     let all = ids(&scene);
 
@@ -70,11 +70,11 @@ fn a_receiver_trims_only_old_redis_entries_and_sees_no_gap() {
     // This runs a receiver until the events are applied, and stops it. The next receiver trims as soon as it starts.
     scene.receives("a1 a2 a3");
 
-    let _receiver = scene.shop.receiver();
+    let _receiver = scene.site.receiver();
     until("the old entry is trimmed", || ids(&scene).len() == 2);
 
     scene.write("a4");
-    assert_eq!(scene.shop.apply(1), "a4");
+    assert_eq!(scene.site.apply(1), "a4");
     assert_eq!(scene.gaps(), [""; 0]);
 }
 
@@ -85,7 +85,7 @@ fn check_names_the_redis_commands_that_trimming_needs() {
     // The URL now names the user `limited`, who has the same password but may only run `XADD`.
     scene.options = scene.options.replace("//:", "//limited:");
     scene.configure(&scene.topic, "");
-    let check = || scene.shop.folder.ok(&["check", "--config", "relay.toml"]).stdout;
+    let check = || scene.site.folder.ok(&["check", "--config", "relay.toml"]).stdout;
 
     assert!(check().contains("TYPE, XINFO, XPENDING, XRANGE and XTRIM"));
 

@@ -4,7 +4,6 @@
 
 use super::cases::{CASES, Case, MESSAGE_COUNT, ROW_COUNT, ROWS, TABLE, WORKER};
 use super::{Database, Record, Topics};
-use crate::kafka::main_status;
 use crate::support::harness::{Folder, until};
 use postbox_testkit::services::{Debezium, DebeziumSetup, Kafka};
 use serde_json::Value;
@@ -77,7 +76,7 @@ fn run_postbox(case: &Case, connector: &str, worker: &str, topics: &mut Topics) 
     let events = ROW_COUNT + if case.reads_messages() { MESSAGE_COUNT } else { 0 };
     let mut dead = 0;
     until(&format!("every event of {} is sent or dead", case.name), || {
-        dead = serde_json::from_value(main_status(&folder)["dead"].clone()).unwrap();
+        dead = serde_json::from_value(folder.status()["dead"].clone()).unwrap();
         let sent = topics.read_to_end().iter().filter(|record| belongs_to(case, record) && !record.from_debezium);
         sent.map(Record::id).collect::<BTreeSet<_>>().len() + dead >= events
     });

@@ -2,8 +2,8 @@
 //!
 //! With that setting, the relay sends an aggregate's events in the order of their commits, instead of their inserts.
 
-use crate::support::harness::Folder;
-use postbox_testkit::services::{PgVersion, Postgres};
+use crate::support::site::{Site, extends_site};
+use postbox_testkit::services::PgVersion;
 use std::sync::LazyLock;
 use tokio::runtime::Runtime;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -14,30 +14,32 @@ pub(super) const UPDATE: &str = "UPDATE orders SET version = version + 1";
 
 static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
-pub(super) struct Shop {
-    pub(super) folder: Folder,
-    pub(super) url: String,
+pub(super) struct OrderingSite {
+    site: Site,
 }
+
+extends_site!(OrderingSite);
 
 pub(super) struct Writer(Client);
 
-/// One shop on each tested version.
-pub(super) fn shops() -> impl Iterator<Item = Shop> {
-    PgVersion::tested().map(|version| Shop::new(version, "source.commit_order = true"))
+/// One site on each tested version.
+pub(super) fn sites() -> impl Iterator<Item = OrderingSite> {
+    PgVersion::tested().map(|version| OrderingSite::new(version, "source.commit_order = true"))
 }
 
-impl Shop {
+impl OrderingSite {
     /// A database that is not migrated yet. `keys` are further lines of the configuration.
-    pub(super) fn empty(version: PgVersion, keys: &str) -> Shop {
-        let url = Postgres::shared(version).create_database();
-        Shop { folder: Folder::with_config(&format!("{CONFIG}{keys}")).env("DATABASE_URL", &url), url }
+    pub(super) fn empty(version: PgVersion, keys: &str) -> OrderingSite {
+        let site = Site::on_version(version);
+        site.write_config(&format!("{CONFIG}{keys}"));
+        OrderingSite { site }
     }
 
-    pub(super) fn new(version: PgVersion, keys: &str) -> Shop {
-        let shop = Shop::empty(version, keys);
-        shop.folder.ok(&["migrate"]);
-        shop.sql("CREATE TABLE orders AS SELECT 0 AS version; GRANT ALL ON orders TO PUBLIC");
-        shop
+    pub(super) fn new(version: PgVersion, keys: &str) -> OrderingSite {
+        let site = OrderingSite::empty(version, keys);
+        site.folder.ok(&["migrate"]);
+        site.sql("CREATE TABLE orders AS SELECT 0 AS version; GRANT ALL ON orders TO PUBLIC");
+        site
     }
 
     /// Opens a session, in which a long wait for a lock is an error.
@@ -50,6 +52,7 @@ impl Shop {
         writer
     }
 
+    /// Runs SQL in a new writer, and returns the first column of the last row.
     #[track_caller]
     pub(super) fn sql(&self, sql: &str) -> String {
         self.writer().run(sql)
