@@ -85,7 +85,13 @@ fn assert_version(root: &Path, variable: &str, version: &str) {
 fn only_the_long_option_shows_the_commit() {
     let folder = Folder::new();
     assert_eq!(folder.ok(&["-V"]).stdout, concat!("postbox ", env!("CARGO_PKG_VERSION"), "\n"));
-    assert_eq!(folder.ok(&["--version"]).stdout, concat!("postbox ", env!("RELAY_LONG_VERSION"), "\n"));
+
+    // A copy of the sources without `.git` has no commit to show.
+    let checkout = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    let commit = checkout.join(".git").exists().then(|| format!(" ({})", &git(&checkout, &["rev-parse", "HEAD"])[..7]));
+
+    let expected = format!("postbox {}{}\n", env!("CARGO_PKG_VERSION"), commit.unwrap_or_default());
+    assert_eq!(folder.ok(&["--version"]).stdout, expected);
 }
 
 #[test]

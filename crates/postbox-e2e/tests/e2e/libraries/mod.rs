@@ -16,17 +16,24 @@ const CLIENTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../clients");
 /// The releases with libraries, and their commits.
 const RELEASES: [(&str, &str); 3] = [("0.3.0", "53b560c"), ("0.4.0", "74aaa3d"), ("0.5.0", "cefd6d5")];
 
-/// One test for each adapter in the library's `conformance.json`, whose names have `-` for `_`.
+/// One test for each adapter in the library's `conformance.json`, whose names have `-` for `_`. An adapter for MySQL has
+/// two, because MySQL and MariaDB differ.
 macro_rules! adapters {
-    ($library:ident: $($adapter:ident)*) => {
+    ($library:ident: $($adapter:ident)*, for MySQL: $($mysql_adapter:ident)*) => {
         #[test]
         fn the_first_adapter_conforms() {
-            super::conforms(stringify!($library), "--first");
+            super::conforms(stringify!($library), "--first", None);
+        }
+
+        #[test]
+        fn the_first_adapter_for_mysql_8_conforms() {
+            super::conforms(stringify!($library), "--first-mysql", Some(super::MariaDb::shared_mysql()));
         }
 
         #[test]
         fn each_adapter_has_a_test() {
-            assert_eq!(super::adapters_of(stringify!($library)), [$(stringify!($adapter).replace('_', "-")),*]);
+            assert_eq!(super::adapters_of(stringify!($library), false), [$(stringify!($adapter)),*]);
+            assert_eq!(super::adapters_of(stringify!($library), true), [$(stringify!($mysql_adapter)),*]);
         }
 
         /// The release checks run this too. It needs the repository's history.
@@ -35,21 +42,36 @@ macro_rules! adapters {
             super::released_tests_pass(stringify!($library));
         }
 
-        mod full_tier_adapters {$(
-            #[test]
+        mod full_tier_adapters {
+            use crate::libraries::{MariaDb, adapter_conforms};
+
+            $(#[test]
             fn $adapter() {
-                let option = concat!("--adapter=", stringify!($adapter)).replace('_', "-");
-                crate::libraries::conforms(stringify!($library), &option);
-            }
-        )*}
+                adapter_conforms(stringify!($library), stringify!($adapter), None);
+            })*
+
+            $(mod $mysql_adapter {
+                use super::{MariaDb, adapter_conforms};
+
+                #[test]
+                fn mariadb() {
+                    adapter_conforms(stringify!($library), stringify!($mysql_adapter), Some(MariaDb::shared()));
+                }
+
+                #[test]
+                fn mysql_8() {
+                    adapter_conforms(stringify!($library), stringify!($mysql_adapter), Some(MariaDb::shared_mysql()));
+                }
+            })*
+        }
     };
 }
 
 /// All tests of one library. `consumed by` names the library whose quick start bills the orders that this one places.
 macro_rules! library {
-    ($library:ident, consumed by $consumer:ident: $($adapter:ident)*) => {
+    ($library:ident, consumed by $consumer:ident: $($adapters:tt)*) => {
         mod $library {
-            adapters!($library: $($adapter)*);
+            adapters!($library: $($adapters)*);
 
             #[test]
             fn own_tests_pass() {
@@ -70,21 +92,25 @@ macro_rules! library {
 }
 
 library!(typescript, consumed by python:
-    pg prisma drizzle kysely knex typeorm mysql2 better_sqlite3
+    pg prisma drizzle kysely knex typeorm better_sqlite3,
+    for MySQL: mysql2
 );
 library!(python, consumed by go:
     psycopg psycopg_async asyncpg sqlalchemy_session sqlalchemy_connection sqlalchemy_async_session
-    sqlalchemy_async_connection django pymysql sqlalchemy_mysql django_mysql sqlite3 sqlalchemy_sqlite django_sqlite
+    sqlalchemy_async_connection django sqlite3 sqlalchemy_sqlite django_sqlite,
+    for MySQL: pymysql sqlalchemy_mysql django_mysql
 );
 library!(go, consumed by java:
-    pgx stdlib libpq gorm orm gorm_mysql mysql sqlite
+    pgx stdlib libpq gorm orm sqlite,
+    for MySQL: gorm_mysql mysql
 );
 library!(java, consumed by typescript:
-    jdbc jdbc_mysql jdbc_mariadb jdbc_sqlite spring_jdbc spring_jpa
+    jdbc jdbc_sqlite spring_jdbc spring_jpa,
+    for MySQL: jdbc_mysql jdbc_mariadb
 );
 
 mod rust_crate {
-    adapters!(rust: sqlx sqlx_mysql);
+    adapters!(rust: sqlx, for MySQL: sqlx_mysql);
 }
 
 #[test]
@@ -139,14 +165,22 @@ pub(crate) fn packages(library: &str) -> PathBuf {
     folder
 }
 
-fn adapters_of(library: &str) -> Vec<String> {
+/// The adapters for MySQL, or those for the other databases, named like their tests.
+fn adapters_of(library: &str, is_for_mysql: bool) -> Vec<String> {
     let listed: serde_json::Value =
         postbox_testkit::page(&format!("clients/{library}/conformance.json")).parse().unwrap();
-    listed["adapters"].as_array().unwrap().iter().map(|adapter| adapter["name"].as_str().unwrap().into()).collect()
+
+    let adapters = listed["adapters"].as_array().unwrap().iter();
+    let selected = adapters.filter(|adapter| (adapter["database"] == "mysql") == is_for_mysql);
+    selected.map(|adapter| adapter["name"].as_str().unwrap().replace('-', "_")).collect()
 }
 
-/// The suite creates many databases and connections, so it has a server of its own.
-fn conforms(library: &str, arguments: &str) {
+fn adapter_conforms(library: &str, adapter: &str, mysql: Option<&MariaDb>) {
+    conforms(library, &format!("--adapter={}", adapter.replace('_', "-")), mysql);
+}
+
+/// The suite creates many databases and connections, so it has a PostgreSQL server of its own.
+fn conforms(library: &str, arguments: &str, mysql: Option<&MariaDb>) {
     prepare(library);
 
     let postgres = Postgres::start(PgVersion::installed()).unwrap();
@@ -155,9 +189,8 @@ fn conforms(library: &str, arguments: &str) {
     suite.env("POSTBOX", POSTBOX);
     suite.env("POSTGRES_URL", format!("postgres://postgres@127.0.0.1:{}", postgres.port()));
     suite.env("POOLER_URL", format!("postgres://postgres@127.0.0.1:{}", pooler.port()));
-    // `--first` is the quick run, with only the first adapter. That one is for PostgreSQL in every library.
-    if arguments != "--first" {
-        suite.env("MYSQL_URL", format!("mysql://root@127.0.0.1:{}", MariaDb::shared().port()));
+    if let Some(mysql) = mysql {
+        suite.env("MYSQL_URL", format!("mysql://root@127.0.0.1:{}", mysql.port()));
     }
     toolchains::run(&mut suite); // pytest also fails if it finds no test
 }

@@ -6,3 +6,4 @@ mod limits;
 mod runbook;
 mod start;
 mod timers;
+mod versions;
