@@ -4,7 +4,7 @@
 //! receiver is the process that moves a broker's messages into a consumer's queue.
 
 use crate::support::harness::{Folder, POSTBOX, Running, until};
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use crate::support::toolchains;
 use postbox_testkit::brokers::redis::{self, Redis};
 use postbox_testkit::services::{MariaDb, PgBouncer, PgVersion, Postgres};
@@ -268,26 +268,26 @@ fn add_gates(database: &str, tables: &[&str]) {
           RETURN NULL;
         END $$;";
     let trigger = |table| format!("CREATE TRIGGER wait AFTER INSERT ON {table} EXECUTE FUNCTION wait('{table}');");
-    execute(database, &(function.to_owned() + &String::from_iter(tables.iter().map(trigger))));
+    Site::existing(database).sql(&(function.to_owned() + &String::from_iter(tables.iter().map(trigger))));
 }
 
 /// Kills a process in the middle of its transaction.
 fn kill_at(database: &str, table: &str, start: impl Fn() -> Running) {
-    execute(database, &format!("INSERT INTO gate VALUES ('{table}')"));
+    Site::existing(database).sql(&format!("INSERT INTO gate VALUES ('{table}')"));
     let process = start();
 
     let waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'";
-    until(&format!("a process writes to {table}"), || !execute(database, waiting).is_empty());
+    until(&format!("a process writes to {table}"), || !Site::existing(database).sql(waiting).is_empty());
     process.kill();
-    execute(database, "DELETE FROM gate");
+    Site::existing(database).sql("DELETE FROM gate");
 }
 
 /// Kills the publisher, the receiver, the relay and the worker in turn. Each order must still be billed exactly once.
 fn has_one_effect(publisher: &str, consumer: &str) {
     let publisher = install(publisher);
     let consumer = install(consumer);
-    let (outbox, shop) = fresh();
-    let (queue, billing) = fresh();
+    let Site { folder: outbox, database: shop, .. } = Site::new(Server::Postgres);
+    let Site { folder: queue, database: billing, .. } = Site::new(Server::Postgres);
 
     let url = redis::url(Redis::shared().unwrap().port);
     let topic = postbox_testkit::unique_name("order");
@@ -300,9 +300,9 @@ fn has_one_effect(publisher: &str, consumer: &str) {
 
     outbox.ok(&["migrate"]);
     queue.ok(&["migrate"]);
-    execute(&shop, "CREATE TABLE orders (id bigint PRIMARY KEY, total bigint)");
+    Site::existing(&shop).sql("CREATE TABLE orders (id bigint PRIMARY KEY, total bigint)");
     // `invoices` has no key, so that an order that is billed twice shows as a second row.
-    execute(&billing, "CREATE TABLE invoices (order_id bigint, total bigint)");
+    Site::existing(&billing).sql("CREATE TABLE invoices (order_id bigint, total bigint)");
     add_gates(&shop, &["postbox.outbox"]);
     add_gates(&billing, &["postbox.queue", "invoices"]);
 
@@ -314,7 +314,9 @@ fn has_one_effect(publisher: &str, consumer: &str) {
     };
     let place = |id: &str| Running::new(program(publisher.file("place"), &shop).args([id, "10"]).spawn().unwrap());
     let bill = || Running::new(program(consumer.file("bill"), &billing).spawn().unwrap());
-    let placed = |count: usize| until("the order is placed", || execute(&shop, "SELECT 1 FROM orders").len() == count);
+    let placed = |count: usize| {
+        until("the order is placed", || Site::existing(&shop).sql("SELECT 1 FROM orders").len() == count)
+    };
 
     kill_at(&shop, "postbox.outbox", || place("1"));
     let _retried = place("1");
@@ -338,6 +340,6 @@ fn has_one_effect(publisher: &str, consumer: &str) {
         let is_queue_empty = status["pending"] == 0 && status["retry"] == 0;
         has_dropped_replay && is_queue_empty
     });
-    let invoices = execute(&billing, "SELECT order_id || ':' || total FROM invoices ORDER BY 1");
-    assert_eq!(invoices, [[Some("1:10".into())], [Some("2:10".into())]]);
+    let invoices = Site::existing(&billing).sql("SELECT order_id || ':' || total FROM invoices ORDER BY 1");
+    assert_eq!(invoices, [["1:10"], ["2:10"]]);
 }

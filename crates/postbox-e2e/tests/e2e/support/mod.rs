@@ -3,10 +3,6 @@
 pub(crate) mod harness;
 pub(crate) mod hints;
 pub(crate) mod lease;
-#[cfg(feature = "server-tests")]
-pub(crate) mod outbox;
-#[cfg(feature = "server-tests")]
-pub(crate) mod postgres;
 pub(crate) mod site;
 #[cfg(feature = "server-tests")]
 pub(crate) mod terminal;

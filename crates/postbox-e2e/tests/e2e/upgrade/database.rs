@@ -5,7 +5,7 @@
 
 use super::fixture::Version;
 use crate::support::harness::{Folder, until};
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
 use serde::Deserialize;
 use serde_json::Value;
@@ -51,8 +51,8 @@ impl Database {
             MariaDb::shared().run("root", &format!("DROP DATABASE IF EXISTS {name};\n{dump}")).unwrap();
             Database { url: MariaDb::shared().url(&name), name, is_mysql: true }
         } else {
-            let (_, name) = fresh();
-            execute(&name, &dump);
+            let name = Site::new(Server::Postgres).database;
+            Site::existing(&name).sql(&dump);
             Database { url: Postgres::shared(PgVersion::installed()).url(&name), name, is_mysql: false }
         }
     }
@@ -121,7 +121,7 @@ impl Database {
             let rows = MariaDb::shared().run("root", &sql).unwrap();
             rows.lines().map(|row| row.split('\t').map(Into::into).collect()).collect()
         } else {
-            let rows = execute(&self.name, sql);
+            let rows = Postgres::shared(PgVersion::installed()).execute(&self.name, sql).unwrap();
             rows.into_iter().map(|row| row.into_iter().map(Option::unwrap_or_default).collect()).collect()
         }
     }

@@ -15,8 +15,7 @@ mod version_4;
 mod version_5;
 
 use crate::support::harness::{Folder, payloads, refused};
-use crate::support::outbox::{Outbox, on_both_databases};
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site, on_both_databases};
 use crate::support::writer::Writer;
 use postbox::schema::{MYSQL, POSTGRES, Part, SQLITE};
 use postbox_testkit::services::{MariaDb, PgVersion, Postgres};
@@ -52,15 +51,14 @@ pub(crate) fn install_version_1(database: &str) {
     let week = Duration::from_secs(7 * 86_400);
     for part in POSTGRES {
         let first = Part { steps: &part.steps[..1], ..*part };
-        execute(database, &postbox_sources::postgres::migrate::script("postbox", &first, week).unwrap());
+        Site::existing(database).sql(&postbox_sources::postgres::migrate::script("postbox", &first, week).unwrap());
     }
 }
 
 /// Loads the fixture as if it had been written in this cluster and database.
-fn postgres_fixture() -> Outbox {
-    let (folder, database) = fresh();
-    install_version_1(&database);
-    let outbox = Outbox { folder, database: Some(database) };
+fn postgres_fixture() -> Site {
+    let outbox = Site::new(Server::Postgres);
+    install_version_1(&outbox.database);
 
     // Moves the server's transaction counter past the ids in the fixture.
     outbox.sql("DO $$ BEGIN WHILE pg_current_xact_id() < '2000' LOOP COMMIT; END LOOP; END $$");
@@ -82,20 +80,21 @@ fn postgres_fixture() -> Outbox {
 }
 
 /// Each event of the fixture is in its state, and is delivered when and only when it should be.
-fn delivers_the_fixture(outbox: &Outbox, archive: &str, migrate: bool) {
+fn delivers_the_fixture(outbox: &Site, archive: &str, migrate: bool) {
     let folder = &outbox.folder;
     assert_eq!(folder.shell(&format!("cp -r '{FIXTURES}/{archive}' archive")).code, Some(0));
-    if let Some(database) = &outbox.database {
+    if outbox.server.is_postgres() {
         // Archive files are named after their database.
+        let database = &outbox.database;
         let rename = format!("cd archive/* && for file in shop.*; do mv $file {database}${{file#shop}}; done");
         assert_eq!(folder.shell(&rename).code, Some(0));
     }
-    outbox.configure(
+    outbox.write_config(
         "[source]\nretention = \"3650d\"\narchive = \"archive\"\n[stream.main]\nsink = \"stdout\"\ndead = \"block\"\n",
     );
 
     // Makes the held events due, whatever today's date is. Event 6 stays delayed until the year 2200.
-    let past = if outbox.database.is_some() { "'2020-01-01'" } else { "0" };
+    let past = if outbox.server.is_postgres() { "'2020-01-01'" } else { "0" };
     outbox.sql(&format!("UPDATE postbox.held SET due_at = {past} WHERE due_at IS NOT NULL AND id <> 6"));
     if migrate {
         folder.ok(&ALL_PARTS);
@@ -121,7 +120,7 @@ fn delivers_the_fixture(outbox: &Outbox, archive: &str, migrate: bool) {
     folder.ok(&["events", "replay", "--archive", "--aggregate", "order/a", "--yes"]);
     assert_eq!(payloads(&relay.stdout, 7)[6..], ["archived"]);
 
-    outbox.wait_for("delayed", 1);
+    outbox.wait_for_status("delayed", 1);
     relay.stop();
     assert_eq!(outbox.number("SELECT count(*) FROM postbox.audit WHERE action = 'placed'"), 1);
 }
@@ -144,7 +143,7 @@ fn version_1_data_on_postgresql() {
 #[test]
 fn version_1_data_on_sqlite() {
     for migrate in [false, true] {
-        let outbox = Outbox { folder: Folder::new().env("DATABASE_URL", "sqlite:postbox.db"), database: None };
+        let outbox = Site::new(Server::Sqlite);
         assert_eq!(outbox.folder.shell(&format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db")).code, Some(0));
         // SQLite stores these times in milliseconds. Refreshing them keeps the rows from expiring during the test.
         outbox.sql(
@@ -162,19 +161,17 @@ fn version_1_data_on_sqlite() {
 
 #[test]
 fn migrating_under_load_loses_nothing() {
-    let (folder, database) = fresh();
+    let Site { folder, database, .. } = Site::new(Server::Postgres);
     install_version_1(&database);
     assert!(folder.ok(&["check"]).stdout.contains("needs schema version 2"));
     let relay = folder.leading_relay();
     let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database);
 
     // An open transaction makes the migration give up instead of blocking the other writers.
-    execute(
-        &database,
-        &format!("BEGIN; SELECT postbox.publish('order', '1', 'slow'); PREPARE TRANSACTION '{database}'"),
-    );
+    Site::existing(&database)
+        .sql(&format!("BEGIN; SELECT postbox.publish('order', '1', 'slow'); PREPARE TRANSACTION '{database}'"));
     folder.run(&["migrate"]).failed_with(1, &["nothing was changed", "try again"]);
-    execute(&database, &format!("COMMIT PREPARED '{database}'"));
+    Site::existing(&database).sql(&format!("COMMIT PREPARED '{database}'"));
 
     writer.wait_for_commits();
     // With the exit code 0, `failed_with` asserts success and the words on stderr.
@@ -187,7 +184,7 @@ fn migrating_under_load_loses_nothing() {
     assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1, "the relay was interrupted");
 }
 
-fn a_checksum_mismatch_is_reported(outbox: &Outbox) {
+fn a_checksum_mismatch_is_reported(outbox: &Site) {
     outbox.folder.ok(&ALL_PARTS);
     for part in ["inbox", "outbox"] {
         outbox.sql(&format!("UPDATE postbox.migration SET checksum = 'edited' WHERE part = '{part}'"));
@@ -196,10 +193,10 @@ fn a_checksum_mismatch_is_reported(outbox: &Outbox) {
     refused(&outbox.folder, &["checksum mismatch"]);
 }
 
-fn a_newer_schema_is_accepted_if_it_declares_itself_compatible(outbox: &Outbox) {
+fn a_newer_schema_is_accepted_if_it_declares_itself_compatible(outbox: &Site) {
     let known = outbox.number("SELECT max(version) FROM postbox.migration");
     // SQLite needs a value for every column: here the migration's time, and `compatible_from`.
-    let other_columns = if outbox.database.is_some() { "" } else { ", 0, NULL" };
+    let other_columns = if outbox.server.is_postgres() { "" } else { ", 0, NULL" };
     outbox.sql(&format!("INSERT INTO postbox.migration VALUES ('outbox', {known} + 1, 'future'{other_columns})"));
     let declare =
         |from| outbox.sql(&format!("UPDATE postbox.migration SET compatible_from = {from} WHERE checksum = 'future'"));

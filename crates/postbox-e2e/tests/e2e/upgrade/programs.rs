@@ -2,7 +2,7 @@
 //! `released.sha256` pins them, and the files `tests/released*.rs` are their counterparts in Rust.
 
 use crate::libraries::{prepare, tasks};
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use crate::support::{lease, toolchains};
 use postbox_testkit::services::{PgVersion, Postgres};
 
@@ -16,12 +16,12 @@ const EFFECTS: [&str; 3] = ["billed 10, attempts 1", "reminded for req-1, attemp
 fn runs_unchanged(library: &str, release: &str) {
     prepare(library);
 
-    let (folder, database) = fresh();
+    let Site { folder, database, .. } = Site::new(Server::Postgres);
     // Like the workers' lease in `CONFIG`, the relay's lease is too long to expire during the test.
     let folder = folder.env(lease::VARIABLE, lease::LONG);
     std::fs::write(folder.file("postbox.toml"), CONFIG).unwrap();
     folder.ok(&["migrate"]);
-    execute(&database, "CREATE TABLE effects (id serial, note text)");
+    Site::existing(&database).sql("CREATE TABLE effects (id serial, note text)");
 
     // Another test's Maven could replace the classes that the program loads.
     let _maven_lock = (library == "java").then(|| postbox_testkit::lock("maven"));
@@ -31,8 +31,8 @@ fn runs_unchanged(library: &str, release: &str) {
     toolchains::run(tasks(library, &format!("released {release}")).env("DATABASE_URL", url));
     relay.stop();
 
-    let effects = execute(&database, "SELECT note FROM effects ORDER BY id");
-    assert_eq!(effects, EFFECTS.map(|note| [Some(note.to_owned())]));
+    let effects = Site::existing(&database).sql("SELECT note FROM effects ORDER BY id");
+    assert_eq!(effects, EFFECTS.map(|note| [note]));
 }
 
 #[test]

@@ -9,22 +9,21 @@
 
 use super::{FIXTURES, Fixture, VERSION, insert, refresh_held_times};
 use crate::support::harness::Folder;
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use crate::upgrade::fixture::adopt_outbox;
 use crate::upgrade::{ACCEPTED, ALL_PARTS};
 
 fn restore(name: &str) -> (Folder, String) {
-    let (folder, database) = fresh();
-    execute(&database, &VERSION.unzip(&format!("{name}.sql.gz")));
+    let Site { folder, database, .. } = Site::new(Server::Postgres);
+    Site::existing(&database).sql(&VERSION.unzip(&format!("{name}.sql.gz")));
     (folder, database)
 }
 
 /// Makes the restored outbox and its archive look as if they had just been written in this database, as in a real upgrade.
 /// Otherwise the relay would demand `postbox rebase`, and today's date would decide which rows are due or have expired.
 fn adopt(folder: &Folder, database: &str) {
-    execute(database, &adopt_outbox("postbox"));
-    execute(
-        database,
+    Site::existing(database).sql(&adopt_outbox("postbox"));
+    Site::existing(database).sql(
         "UPDATE postbox.held SET due_at = least(due_at, now()) WHERE state IN ('retry', 'replay');
          UPDATE postbox.inbox SET accepted_at = now();
          UPDATE postbox.request SET created_at = now()",
@@ -42,7 +41,7 @@ fn the_outbox_and_its_other_parts() {
         let (folder, database) = restore("postgres");
         adopt(&folder, &database);
 
-        let write = &|name: &str| drop(execute(&database, &insert("postbox.outbox", name)));
+        let write = &|name: &str| drop(Site::existing(&database).sql(&insert("postbox.outbox", name)));
         let source = "archive = 'archive'";
         // The first element of `ALL_PARTS` is the word `migrate` itself.
         Fixture { version: VERSION, name: "postgres", folder: &folder, source, parts: &ALL_PARTS[1..], write }
@@ -60,7 +59,7 @@ fn the_outbox_and_its_other_parts() {
             ("SELECT action FROM postbox.audit WHERE entity_id = 'p'", "placed"),
             ("SELECT postbox.next_seq('order', 'p')", "2"),
         ] {
-            assert_eq!(execute(&database, &query.replace("ID", ACCEPTED)), [[Some(expected.to_owned())]], "{query}");
+            assert_eq!(Site::existing(&database).sql(&query.replace("ID", ACCEPTED)), [[expected]], "{query}");
         }
         // The old release also created the optional index for searches by aggregate.
         assert!(folder.ok(&["events", "index", "--json"]).stdout.contains("aggregate"));
@@ -71,9 +70,9 @@ fn assert_delivers(name: &str, source: &str) {
     for migrate in [false, true] {
         let (folder, database) = restore(name);
         // Whatever today's date is, stored retries must be due, and discarded events must be within their retention.
-        execute(&database, &refresh_held_times("postbox"));
+        Site::existing(&database).sql(&refresh_held_times("postbox"));
 
-        let write = &|name: &str| drop(execute(&database, &insert("outbox", name)));
+        let write = &|name: &str| drop(Site::existing(&database).sql(&insert("outbox", name)));
         Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }.delivers(migrate);
     }
 }

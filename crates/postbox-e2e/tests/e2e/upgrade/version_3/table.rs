@@ -9,7 +9,7 @@
 
 use super::VERSION;
 use crate::support::harness::Folder;
-use crate::support::postgres::{execute, fresh};
+use crate::support::site::{Server, Site};
 use crate::upgrade::database::Database;
 use crate::upgrade::fixture::{Fixture, adopt_baseline, insert, refresh_held_times};
 
@@ -35,8 +35,8 @@ const RESEND_ROW: &str = "
 type Test<'a> = &'a dyn Fn(&Fixture<'_>, &dyn Fn(&str));
 
 fn with_postgres(name: &str, source: &str, test: Test<'_>) {
-    let (folder, database) = fresh();
-    let sql = |sql: &str| drop(execute(&database, sql));
+    let Site { folder, database, .. } = Site::new(Server::Postgres);
+    let sql = |sql: &str| drop(Site::existing(&database).sql(sql));
     sql(&VERSION.unzip(&format!("{name}.sql.gz")));
     // The dump has fixed timestamps. This makes its retries due and keeps its discarded event within retention, on any date.
     sql(&refresh_held_times("postbox"));
