@@ -1,7 +1,10 @@
 package postbox;
 
 import java.sql.Connection;
+import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Optional;
 
@@ -17,9 +20,17 @@ record LastErrors(List<SQLException> errors) {
     /** The server does not report the SQLSTATE again, so this is the general one. */
     private static final String STATE = "HY000";
 
+    /** The statement is not prepared, because preparing it on the server would clear the errors. */
     static LastErrors read(Connection tx) throws SQLException {
-        Sql.Reader<SQLException> reader = row -> new SQLException(row.getString("Message"), STATE, row.getInt("Code"));
-        return new LastErrors(Sql.query(tx, "SHOW ERRORS", reader));
+        List<SQLException> errors = new ArrayList<>();
+
+        try (Statement statement = tx.createStatement();
+                ResultSet row = statement.executeQuery("SHOW ERRORS")) {
+            while (row.next()) {
+                errors.add(new SQLException(row.getString("Message"), STATE, row.getInt("Code")));
+            }
+        }
+        return new LastErrors(errors);
     }
 
     /** Returns the error with which this server is known to roll a whole transaction back. */

@@ -30,6 +30,8 @@ class DeadlockTest {
     static void createDatabase() {
         database = TestMySql.create("queue");
         database.jdbc().execute("CREATE TABLE stock (id int PRIMARY KEY); INSERT INTO stock VALUES (1), (2)");
+        // This common option has the server prepare each statement, which clears the errors of the previous one.
+        database.source().setUrl(database.source().getUrl() + "&useServerPrepStmts=true");
         POOL.setDataSource(database.source());
         POOL.setMaximumPoolSize(3);
     }
