@@ -21,8 +21,6 @@ mod postgres;
 mod receive;
 #[cfg(feature = "postgres-tests")]
 mod run;
-#[cfg(feature = "postgres-tests")]
-mod tenants;
 
 #[cfg(feature = "server-tests")]
 mod ageing;
@@ -58,6 +56,8 @@ mod pooler;
 mod registry;
 #[cfg(feature = "server-tests")]
 mod table;
+#[cfg(feature = "server-tests")]
+mod tenants;
 #[cfg(feature = "server-tests")]
 mod upgrade;
 #[cfg(feature = "server-tests")]

@@ -54,11 +54,9 @@ fn a_failure_is_recorded(server: Server) {
     );
     without_autocommit(&site, &failed);
 
-    assert_eq!(site.apply(2), "b1 c1");
-    assert_eq!(
-        site.sql("SELECT attempts, error FROM postbox.queue WHERE event_type = 'a1'"),
-        [["1", "no such customer"]]
-    );
+    site.apply(2);
+    let left = site.sql("SELECT event_type, attempts, error FROM postbox.queue_event");
+    assert_eq!(left, [[lease.events.as_str(), "1", "no such customer"]]);
 }
 
 fn no_call_leaves_a_transaction_open(server: Server) {

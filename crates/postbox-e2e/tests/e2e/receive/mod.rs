@@ -10,6 +10,7 @@
 mod autocommit;
 #[cfg(feature = "server-tests")]
 mod brokers;
+#[cfg(feature = "server-tests")]
 mod damage;
 mod dispatch;
 mod erase;

@@ -1,15 +1,5 @@
 //! The stored list of consumers, with each kind of declaration in each of its states.
 //!
-//! A consumer's name has the kind: a `file`, the `option` `--consumer`, a `worker`, or `sql`. The state follows:
-//!
-//! | State | History |
-//! |---|---|
-//! | `live` | Its process outlives the upgrade |
-//! | `stopped`, `current`, `added` | Its process has ended, or it has none, and nothing has taken its place |
-//! | `replaced`, `repeated` | A release that added `paid` was just rolled back. A worker has replaced the option |
-//! | `lapsed` | A later release wants only `placed` |
-//! | `routed` | It wants a topic to which only its own file routes `shipped` |
-//!
 //! The aggregates `a` and `b` each have the events `placed`, `paid` and `shipped`, and those of `b` are still in the
 //! outbox. `old-name` applied the first event of `a`, and was then renamed to `new-name`. `removed` was removed.
 
@@ -20,6 +10,16 @@ use crate::upgrade::fixture::assert_includes;
 use serde_json::Value;
 
 /// The types that consumers get of each aggregate.
+///
+/// A consumer's name has the kind: a `file`, the `option` `--consumer`, a `worker`, or `sql`. The state follows:
+///
+/// | State | History |
+/// |---|---|
+/// | `live` | Its process outlives the upgrade |
+/// | `stopped`, `current`, `added` | Its process has ended, or it has none, and nothing has taken its place |
+/// | `replaced`, `repeated` | A release that added `paid` was just rolled back. A worker has replaced the option |
+/// | `lapsed` | A later release wants only `placed` |
+/// | `routed` | It wants a topic to which only its own file routes `shipped` |
 const TYPES: [(&[&str], &[&str]); 6] = [
     (&["placed", "paid", "shipped"], &["option-stopped", "sql-current"]),
     (&["placed", "paid"], &["file-replaced", "worker-live", "worker-replaced", "sql-repeated"]),
