@@ -105,6 +105,7 @@ pub(crate) fn maven(pom: &str, goal: &str, folder: &Path) -> Result<()> {
 
     let _lock = lock("maven")?; // Maven does not lock the local repository that all projects share
     let mut command = Command::new("mvn");
+    command.env("MAVEN_OPTS", maven_options());
     command.args(["-q", "-B", "-DincludeScope=runtime"]).arg("-f").arg(file).arg(format!("dependency:{goal}"));
     command.arg(format!("-DoutputDirectory={}", folder.display()));
     run(&mut command, "if Maven is not installed, run `apt-get install maven`")
@@ -116,5 +117,13 @@ pub(crate) fn maven_archive(artifact: &str, folder: &Path) -> Result<()> {
     let _lock = lock("maven")?;
     let script =
         r#"mvn -q -B dependency:copy -Dartifact="$0" -DoutputDirectory=. && tar xzf ./*.tar.gz && rm ./*.tar.gz"#;
-    run(Command::new("sh").args(["-c", script, artifact]).current_dir(folder), "run `apt-get install maven`")
+
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script, artifact]).current_dir(folder).env("MAVEN_OPTS", maven_options());
+    run(&mut shell, "run `apt-get install maven`")
+}
+
+/// A download is over before the JVM's optimizing compiler has paid off. The user's own options may name a proxy.
+fn maven_options() -> String {
+    format!("-XX:TieredStopAtLevel=1 {}", std::env::var("MAVEN_OPTS").unwrap_or_default())
 }
