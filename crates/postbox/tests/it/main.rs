@@ -1,8 +1,8 @@
 //! Integration tests of the application library and the SQL schema. They run against real servers: the oldest and
 //! newest supported PostgreSQL versions, and one in between.
 //!
-//! The feature `postgres-tests` enables the modules that need only the installed PostgreSQL, and so can run in a plain
-//! `cargo x test`. `server-tests` enables the rest.
+//! The feature `postgres-tests` enables the modules that need only the installed PostgreSQL. `server-tests` enables
+//! the rest.
 
 #![allow(clippy::unwrap_used)] // a panic is how a test reports a failure
 #![cfg_attr(
