@@ -54,9 +54,13 @@ fn a_failure_is_recorded(server: Server) {
     );
     without_autocommit(&site, &failed);
 
-    site.apply(2);
-    let left = site.sql("SELECT event_type, attempts, error FROM postbox.queue_event");
-    assert_eq!(left, [[lease.events.as_str(), "1", "no such customer"]]);
+    // The queue decides which aggregate comes first.
+    let failed_type = lease.events;
+    let applied = site.apply(2);
+    assert!(!applied.contains(&failed_type), "{applied}");
+
+    let stored = site.sql(&format!("SELECT attempts, error FROM postbox.queue WHERE event_type = '{failed_type}'"));
+    assert_eq!(stored, [["1", "no such customer"]]);
 }
 
 fn no_call_leaves_a_transaction_open(server: Server) {
