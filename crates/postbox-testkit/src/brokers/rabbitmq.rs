@@ -188,16 +188,11 @@ impl RabbitMq {
 
 impl Cluster {
     fn of_version_4(settings: String) -> Result<Cluster> {
-        // The packages have their location built in, so they are installed beside the cache entry.
-        let home = cache::once("rabbitmq-4", |folder| {
-            let mut install = Command::new("micromamba");
-            install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "rabbitmq-server=4", "-p"]);
-            cache::run(install.arg(folder.with_extension("env")), "install micromamba")
-        })?
-        .with_extension("env");
+        let programs = cache::conda("rabbitmq-server=4")?;
+        let server = programs.with_file_name("lib/rabbitmq/sbin/rabbitmq-server");
 
-        let path = format!("{}:{}", home.join("bin").display(), std::env::var("PATH")?);
-        Cluster::new(home.join("lib/rabbitmq/sbin/rabbitmq-server"), vec![("PATH", path)], settings)
+        let path = format!("{}:{}", programs.display(), std::env::var("PATH")?);
+        Cluster::new(server, vec![("PATH", path)], settings)
     }
 
     fn new(script: PathBuf, mut env: Environment, settings: String) -> Result<Cluster> {

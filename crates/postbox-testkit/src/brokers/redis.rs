@@ -11,7 +11,6 @@ use anyhow::{Context, Result, anyhow};
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, FromRedisValue};
 use std::collections::BTreeMap;
-use std::process::Command;
 use std::sync::LazyLock;
 use uuid::Uuid;
 
@@ -45,12 +44,8 @@ impl Redis {
 
     /// Starts Redis 8 from conda-forge, because Debian's version lacks `WAITAOF`.
     pub fn start_recent() -> Result<Redis> {
-        let folder = cache::once("redis-8", |folder| {
-            let mut install = Command::new("micromamba");
-            install.args(["create", "-yq", "-c", "conda-forge", "--override-channels", "redis-server=8", "-p"]);
-            cache::run(install.arg(folder.join("env")), "install micromamba")
-        })?;
-        Redis::start_program(&folder.join("env/bin/redis-server").display().to_string())
+        let program = cache::conda("redis-server=8")?.join("redis-server");
+        Redis::start_program(&program.display().to_string())
     }
 
     fn start_program(program: &str) -> Result<Redis> {
