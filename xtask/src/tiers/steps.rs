@@ -59,7 +59,8 @@ impl Step {
         }
     }
 
-    /// Whether it needs the build of [`build`](super::runner::build), and the downloaded servers. The others make their own builds.
+    /// Whether it needs the build of [`build`](super::runner::build), and the downloaded servers. The other steps make
+    /// their own builds.
     pub(super) fn needs_test_build(&self) -> bool {
         matches!(self, Step::Harness(..) | Step::OnMysql(_) | Step::ReleasedLibraries)
     }
