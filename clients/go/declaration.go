@@ -9,7 +9,8 @@ import (
 	"time"
 )
 
-// RetryPolicy says how a consumer retries a failed event. The zero value of a field leaves the stored setting alone.
+// RetryPolicy says how a consumer retries a failed event. A field with the zero value is not set. A setting that no
+// running worker sets returns to what SQL or a configuration file has set, or else to its default.
 type RetryPolicy struct {
 	_ struct{} // literals must name their fields, so that a later release can add one
 
@@ -25,6 +26,9 @@ type RetryPolicy struct {
 
 // Declare makes each run first store the consumer in the database, with the event types that have a handler by then.
 // The consumer ignores other types, unless the worker has [Worker.HandleOther]. retry may be nil.
+//
+// A type stays listed until "postbox consumers remove NAME --type TYPE" removes it. While no worker has a handler for a
+// listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
 //
 // [Worker.Run] returns the database's error (PB012) if the name, a type or the policy is invalid.
 func (w *Worker[Tx]) Declare(retry *RetryPolicy) {

@@ -27,6 +27,8 @@ type dispatcher[Tx any] struct {
 	missingAt time.Time
 	// emptyAt is when a stopping worker's last slot became free.
 	emptyAt time.Time
+	// warned has the warnings in the database's previous list.
+	warned map[warningKey]bool
 }
 
 func (d *dispatcher[Tx]) loop() {
@@ -122,6 +124,9 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 	safeUntil := began.Add(time.Duration(reply.LeaseMillis) * time.Millisecond)
 	d.safeUntil.Store(&safeUntil)
 	d.held.confirm(req, reply.Lost)
+	if reply.Warnings != nil {
+		d.logNewWarnings(reply.Warnings)
+	}
 	if reply.IsDrained {
 		d.stop()
 	}
@@ -130,6 +135,19 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 		l.isExternal = d.isExternal(l.messages[0])
 	}
 	return reply.leases, nil
+}
+
+func (d *dispatcher[Tx]) logNewWarnings(warnings []queueWarning) {
+	previous := d.warned
+	d.warned = make(map[warningKey]bool, len(warnings))
+
+	for _, warning := range warnings {
+		key := warningKey{warning.Code, warning.Subject}
+		if !previous[key] {
+			d.warn(warning.Text, "code", warning.Code)
+		}
+		d.warned[key] = true
+	}
 }
 
 func (d *dispatcher[Tx]) newRequest(wanted int, now time.Time) request {

@@ -39,11 +39,23 @@ type reply struct {
 	Lost        []string `json:"lost"`
 	IsDrained   bool     `json:"is_drained"`
 	LeaseMillis int64    `json:"lease_ms"`
+	// Warnings has all of the database's present warnings. It is nil if this reply does not list them.
+	Warnings []queueWarning `json:"warnings"`
 
 	protocol  protocol
 	leases    []*lease
 	hasStatus bool
 }
+
+// queueWarning is a message from the database for the worker's log.
+type queueWarning struct {
+	Code    string `json:"code"`
+	Subject string `json:"subject"`
+	Text    string `json:"text"`
+}
+
+// warningKey identifies a warning, whose text can change.
+type warningKey struct{ code, subject string }
 
 // columnCounts has the width of a row. The worker needs none of the columns that follow attempts, except for status.
 var columnCounts = map[protocol]int{withTake: 13, withDispatch: 14, withDispatchLeases: 15}

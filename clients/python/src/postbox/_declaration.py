@@ -11,10 +11,13 @@ Names = Iterable[str] | Literal["all"]
 
 @dataclass(frozen=True, kw_only=True)
 class RetryPolicy:
-    """How a consumer retries a failed event. A value that is not set leaves the stored one alone.
+    """How a consumer retries a failed event.
 
     An event is dead after `attempts_max` attempts. The wait between two attempts begins at `backoff`, and doubles up to
     `backoff_max`. With `dead_blocks`, a dead event holds back the later events of its aggregate.
+
+    A value that no running worker sets returns to what SQL or a configuration file has set, or else to its default. In
+    a migration, a value that is not set leaves the stored one alone.
     """
 
     attempts_max: int | None = None

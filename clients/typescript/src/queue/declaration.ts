@@ -1,6 +1,9 @@
 // The options of the SQL routine `declare_consumer`. The database validates them.
 
-/** How a consumer retries a failed event. A value that is not set leaves the stored one alone. */
+/**
+ * How a consumer retries a failed event. A value that no running worker sets returns to what SQL or a configuration
+ * file has set, or else to its default.
+ */
 export interface RetryPolicy {
   /** The number of attempts after which an event is dead. */
   attemptsMax?: number | undefined;

@@ -30,6 +30,15 @@ export interface Reply {
   lost: string[];
   isDrained: boolean;
   leaseMs: number;
+  /** All of the database's present warnings. Only some replies list them. */
+  warnings?: Warning[] | undefined;
+}
+
+/** A message from the database for the worker's log. The code and the subject identify the warning. */
+export interface Warning {
+  code: string;
+  subject: string;
+  text: string;
 }
 
 /** The arguments of `fail_lease`, whose comment explains each kind. */

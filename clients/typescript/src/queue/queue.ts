@@ -27,6 +27,14 @@ export interface QueueSettings {
   strict: boolean;
 }
 
+/** The column `status` of `dispatch_leases`. */
+interface Status {
+  lost: string[];
+  is_drained: boolean;
+  lease_ms: number;
+  warnings?: Reply["warnings"];
+}
+
 export class Queue<Tx> {
   readonly #protocol: Protocol<Tx>;
   readonly #settings: QueueSettings;
@@ -88,9 +96,10 @@ export class Queue<Tx> {
     });
 
     const result = await this.#call(sql`CALL ${schema}.dispatch_leases(${list}, ${text(json)})`);
-    const status = JSON.parse(String(result[0]?.status)) as { lost: string[]; is_drained: boolean; lease_ms: number };
+    const status = JSON.parse(String(result[0]?.status)) as Status;
     const leases = toLeases(this.#protocol.leasedRows(result), "current");
-    return { leases, lost: status.lost, isDrained: status.is_drained, leaseMs: status.lease_ms };
+    const { lost, warnings } = status;
+    return { leases, lost, isDrained: status.is_drained, leaseMs: status.lease_ms, warnings };
   }
 
   begin(session: Session<Tx>, lease: Lease): Promise<Tx> {

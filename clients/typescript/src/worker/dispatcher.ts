@@ -2,7 +2,7 @@
 
 import { DeadlineError } from "../core/deadline.js";
 import type { Declaration } from "../queue/declaration.js";
-import type { Lease, Reply } from "../queue/protocol.js";
+import type { Lease, Reply, Warning } from "../queue/protocol.js";
 import { describe, sqlstate } from "../sql/failure.js";
 import { Attempt } from "./attempt.js";
 import { Held, type Settled } from "./held.js";
@@ -30,6 +30,8 @@ export class Dispatcher<Tx> {
   #stalledAt: number | undefined;
   /** Since when every call has failed. */
   #failedAt: number | undefined;
+  /** The code and the subject of each warning in the database's previous list. */
+  #warned = new Set<string>();
   #isWoken = false;
   #endSleep: (() => void) | undefined;
 
@@ -147,7 +149,19 @@ export class Dispatcher<Tx> {
 
     for (const id of done) this.#held.done.delete(id);
     watchdog.accept(reply, now);
+    if (reply.warnings) this.#logNewWarnings(reply.warnings);
     return reply;
+  }
+
+  #logNewWarnings(warnings: readonly Warning[]): void {
+    const previous = this.#warned;
+    this.#warned = new Set();
+
+    for (const { code, subject, text } of warnings) {
+      const key = JSON.stringify([code, subject]);
+      if (!previous.has(key)) this.#run.warn(`${text} [${code}]`);
+      this.#warned.add(key);
+    }
   }
 
   #fillSlots(): void {

@@ -11,6 +11,9 @@ export interface WorkerOptions {
   /**
    * Whether each run first stores the consumer in the database, with the event types that have a handler. The consumer
    * then ignores other types, unless there is a fallback. By default, the consumer must exist already.
+   *
+   * A type stays listed until `postbox consumers remove NAME --type TYPE` removes it. While no worker has a handler for
+   * a listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
    */
   declare?: boolean | undefined;
   /** The consumer's retry policy. It needs `declare`. */

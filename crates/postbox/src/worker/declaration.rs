@@ -7,7 +7,10 @@ use std::time::Duration;
 use uuid::Uuid;
 
 /// A consumer's event types and retry policy, for [`Worker::declare`](super::Worker::declare). A part of the policy that
-/// is not set leaves the stored one alone.
+/// no running worker sets returns to what SQL or a configuration file has set, or else to its default.
+///
+/// A type stays listed until `postbox consumers remove NAME --type TYPE` removes it. While no worker has a handler for
+/// a listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
 ///
 /// ```
 /// use postbox::worker::{Declaration, Worker};
@@ -62,7 +65,7 @@ impl Declaration {
         self.event_types.as_ref().map(|listed| listed.contains(event_type))
     }
 
-    /// `external` has the handlers without a transaction. The `worker` id makes the declaration last while that worker runs.
+    /// `external` has the handlers without a transaction. The `worker` id tells the database which worker gets these types.
     pub(super) fn to_json(&self, worker: Uuid, external: &External) -> String {
         let external_types = external.by_type.keys().cloned().collect();
         let event_types = self.event_types.as_ref().map(|listed| Value::from_iter(listed | &external_types));

@@ -9,9 +9,10 @@
 use super::held::WAIT_MAX;
 use super::legacy::Fallback;
 use super::pacing::{HEARTBEAT, Pacing};
-use super::protocol::{QueueDatabase, Reply, Report, Request, Version, has_sqlstate, is_fatal};
+use super::protocol::{QueueDatabase, Reply, Report, Request, Version, Warning, has_sqlstate, is_fatal};
 use super::run::{Phase, Run};
 use ::sqlx::Error;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 /// The most leases that one call of `dispatch` may request.
@@ -35,13 +36,23 @@ pub(super) struct Dispatcher<'a, DB: QueueDatabase> {
     checked_at: Instant,
     /// Makes the call, with older SQL routines if the queue has not been migrated.
     fallback: Fallback,
+    /// The code and the subject of each warning in the database's previous list.
+    warned: BTreeSet<(String, String)>,
 }
 
 impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
     pub(super) fn new(run: &'a Run<DB>, until: Until) -> Dispatcher<'a, DB> {
         let must_declare = run.queue.settings.declaration.is_some();
         let now = Instant::now();
-        Dispatcher { run, until, answered_at: now, must_declare, checked_at: now, fallback: Fallback::new() }
+        Dispatcher {
+            run,
+            until,
+            answered_at: now,
+            must_declare,
+            checked_at: now,
+            fallback: Fallback::new(),
+            warned: BTreeSet::new(),
+        }
     }
 
     /// Returns once the worker is stopping and holds no lease.
@@ -135,7 +146,23 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         // Completions that were added during the call stay for the next one.
         run.held().done.drain(..request.report.done.len());
         run.held().lose(&reply.status.lost);
+
+        if let Some(warnings) = &reply.status.warnings {
+            self.log_new_warnings(warnings);
+        }
         Ok(reply)
+    }
+
+    fn log_new_warnings(&mut self, warnings: &[Warning]) {
+        let previous = std::mem::take(&mut self.warned);
+
+        for Warning { code, subject, text } in warnings {
+            let key = (code.clone(), subject.clone());
+            if !previous.contains(&key) {
+                tracing::warn!(consumer = %self.run.queue.settings.consumer, %code, "{text}");
+            }
+            self.warned.insert(key);
+        }
     }
 
     fn request(&mut self, max: usize, until_empty: bool, now: Instant) -> Request {

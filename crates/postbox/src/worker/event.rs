@@ -114,6 +114,9 @@ impl HandlerError {
     /// Says that this worker does not know the event's type or version. If the consumer lists its types, as after
     /// [`Worker::declare`](super::Worker::declare), an event of a listed type waits for a newer worker, and any other is
     /// ignored. Without a list, this is an ordinary failure.
+    ///
+    /// If no running worker has declared the type, a waiting event steps aside after five minutes, so that its aggregate
+    /// goes on. The event returns when a worker has a handler.
     pub fn unhandled(event: &QueuedEvent) -> HandlerError {
         let reason = format!(
             "no handler for event type {:?}, version {}; hint: handle it, or ignore other types with \

@@ -90,8 +90,9 @@ impl<DB: QueueDatabase> Worker<DB> {
 }
 
 impl<DB: QueueDatabase, M: Middleware> Worker<DB, M> {
-    /// Makes each run first store the consumer in the database, with its event types and its retry policy. The handler
-    /// can still get another type, for example during a deploy. Return [`HandlerError::unhandled`] for that.
+    /// Makes each run first store the consumer in the database, with its event types and its retry policy. The worker
+    /// gets only the types that it has declared. A queue that is not yet migrated can still give it another type, so
+    /// return [`HandlerError::unhandled`] for a type that the handler does not know.
     pub fn declare(mut self, declaration: Declaration) -> Self {
         self.settings.declaration = Some(declaration);
         self

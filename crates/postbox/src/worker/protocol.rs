@@ -95,6 +95,16 @@ pub(super) struct Status {
     pub(super) is_drained: bool,
     /// How long the worker's leases are safe without another call.
     pub(super) lease_ms: u64,
+    /// All of the database's present warnings, or `None` if this reply does not list them.
+    pub(super) warnings: Option<Vec<Warning>>,
+}
+
+/// A message from the database for the worker's log. The code and the subject identify the warning.
+#[derive(serde::Deserialize)]
+pub(super) struct Warning {
+    pub(super) code: String,
+    pub(super) subject: String,
+    pub(super) text: String,
 }
 
 /// Why a lease has failed.

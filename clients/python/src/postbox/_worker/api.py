@@ -192,6 +192,9 @@ class Worker(_Worker[Tx, None]):
         that have a handler. The consumer ignores other types, unless there is a fallback. Without `declare`, the
         consumer must exist already.
 
+        A type stays listed until `postbox consumers remove NAME --type TYPE` removes it. While no worker has a handler
+        for a listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
+
         `concurrency` handlers run at once. The workers of a pool leave one of its connections free. Up to `batch`
         events share a transaction. `poll_interval` is the longest time between two looks at an empty queue. `listen`
         uses PostgreSQL's notifications, and must be false behind a pooler in transaction mode. Operators see the worker

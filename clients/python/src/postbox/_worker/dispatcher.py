@@ -36,6 +36,8 @@ class Dispatcher:
         self._has_dropped = False
         self._checked_at = -inf
         self._expiry: asyncio.TimerHandle | None = None
+        # The code and the subject of each warning in the database's previous list.
+        self._warned: set[tuple[str, str]] = set()
 
     async def work(self) -> None:
         """Returns once the worker is stopping and holds no lease."""
@@ -118,6 +120,9 @@ class Dispatcher:
         del run.held.done[: len(request.done)]
         self._renew(began_at + reply.lease_s)
 
+        if reply.warnings is not None:
+            self._log_new_warnings(reply.warnings)
+
         for running in filter(None, map(run.running.get, reply.lost)):
             lost = "transaction" if running.has_transaction else "lease"
             running.cancel(ConnectionError(f"the handler has lost its {lost}"))
@@ -130,6 +135,14 @@ class Dispatcher:
             run.woken.set()
         if reply.is_drained:
             run.stop()
+
+    def _log_new_warnings(self, warnings: list[dict[str, str]]) -> None:
+        texts = {(warning["code"], warning["subject"]): warning["text"] for warning in warnings}
+        for (code, subject), text in texts.items():
+            if (code, subject) not in self._warned:
+                log.warning("%s [%s]", text, code)
+
+        self._warned = set(texts)
 
     def _request(self, now: float) -> Request:
         run = self._run

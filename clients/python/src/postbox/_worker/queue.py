@@ -45,6 +45,8 @@ class Reply:
     lease_s: float = 0.0
     has_more: bool = False
     """Whether the next call should follow at once."""
+    warnings: list[dict[str, str]] | None = None
+    """All of the database's present warnings, or None if this reply does not list them."""
 
 
 def _require_queue(wire: Wire) -> None:
@@ -80,7 +82,13 @@ class Queue:
             rows = await self._run(wire, ["CALL @dispatch_leases(?, ?, ?, ?, ?, ?, ?, ?)"], *values)
 
         status = json.loads(rows[0][-1])
-        return Reply(self._leases(wire, rows), status["lost"], status["is_drained"], status["lease_ms"] / 1000)
+        return Reply(
+            leases=self._leases(wire, rows),
+            lost=status["lost"],
+            is_drained=status["is_drained"],
+            lease_s=status["lease_ms"] / 1000,
+            warnings=status.get("warnings"),
+        )
 
     def _arguments(self, request: Request) -> list[object]:
         settings = self._settings

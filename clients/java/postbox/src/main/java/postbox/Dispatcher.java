@@ -4,8 +4,10 @@ import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLTransientConnectionException;
 import java.time.Duration;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Objects;
+import java.util.Set;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
 import postbox.internal.Throwables;
@@ -27,6 +29,8 @@ final class Dispatcher {
     /** Null while the database answers. */
     private Stopwatch outage;
     private boolean isDeclared;
+    /** The code and the subject of each warning in the database's previous list. */
+    private Set<List<String>> warned = Set.of();
 
     Dispatcher(WorkerState worker) {
         this.worker = worker;
@@ -130,7 +134,22 @@ final class Dispatcher {
 
         ReceiveQueue.Reply reply = worker.queue.dispatch(connection, report, wanted, mayEnd);
         held.confirm(report, reply);
+        if (reply.warnings() != null) {
+            logNewWarnings(reply.warnings());
+        }
         return reply;
+    }
+
+    private void logNewWarnings(List<ReceiveQueue.Warning> warnings) {
+        Set<List<String>> present = new HashSet<>();
+        for (ReceiveQueue.Warning warning : warnings) {
+            List<String> key = List.of(warning.code(), warning.subject());
+            if (!warned.contains(key)) {
+                worker.warn(warning.text() + " [" + warning.code() + "]");
+            }
+            present.add(key);
+        }
+        warned = present;
     }
 
     private void report(Exception error, Stopwatch round) {

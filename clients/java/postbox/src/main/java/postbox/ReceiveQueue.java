@@ -106,7 +106,17 @@ final class ReceiveQueue {
         status.get("lost").forEach(id -> lost.add(id.textValue()));
 
         Duration term = Duration.ofMillis(status.get("lease_ms").longValue());
-        return new Reply(leases, lost, status.get("is_drained").booleanValue(), term);
+        List<Warning> warnings = status.hasNonNull("warnings") ? readWarnings(status.get("warnings")) : null;
+        return new Reply(leases, lost, status.get("is_drained").booleanValue(), term, warnings);
+    }
+
+    private static List<Warning> readWarnings(JsonNode list) {
+        List<Warning> warnings = new ArrayList<>();
+        for (JsonNode item : list) {
+            warnings.add(new Warning(
+                item.get("code").textValue(), item.get("subject").textValue(), item.get("text").textValue()));
+        }
+        return warnings;
     }
 
     /** Calls a routine whose first arguments and columns are those of {@code dispatch}. */
@@ -181,6 +191,12 @@ final class ReceiveQueue {
         }
     }
 
-    /** The term is the time for which the worker's leases are safe without another call. */
-    record Reply(List<Lease> leases, List<String> lost, boolean isDrained, Duration term) {}
+    /**
+     * The term is the time for which the worker's leases are safe without another call. {@code warnings} has all of the
+     * database's present warnings, and is null if this reply does not list them.
+     */
+    record Reply(List<Lease> leases, List<String> lost, boolean isDrained, Duration term, List<Warning> warnings) {}
+
+    /** A message from the database for the worker's log. The code and the subject identify the warning. */
+    record Warning(String code, String subject, String text) {}
 }

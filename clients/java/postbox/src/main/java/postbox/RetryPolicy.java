@@ -5,8 +5,9 @@ import java.util.Map;
 import java.util.TreeMap;
 
 /**
- * How a consumer retries a failed event, for {@link Worker.Builder#declare(RetryPolicy)}. A value that is not set
- * leaves the stored one alone. Each method returns a copy. The database validates the values when the worker starts.
+ * How a consumer retries a failed event, for {@link Worker.Builder#declare(RetryPolicy)}. A value that no running
+ * worker sets returns to what SQL or a configuration file has set, or else to its default. Each method returns a copy.
+ * The database validates the values when the worker starts.
  *
  * <pre>{@code
  * RetryPolicy retry = RetryPolicy.create().withAttemptsMax(5).withBackoff(Duration.ofSeconds(10));

@@ -129,6 +129,10 @@ public final class Worker implements AutoCloseable {
         /**
          * Makes the worker first store its consumer in the database, with the event types that have a handler. The
          * consumer then ignores other types, unless there is a fallback. By default, the consumer must exist already.
+         *
+         * <p>A type stays listed until {@code postbox consumers remove NAME --type TYPE} removes it. While no worker
+         * has a handler for a listed type, its events wait, and step aside after five minutes. They return when a
+         * worker has a handler.
          */
         public Builder declare() {
             declares = true;
