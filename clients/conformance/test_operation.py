@@ -3,6 +3,7 @@
 import json
 import re
 import time
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 
@@ -88,6 +89,35 @@ def test_a_listed_type_waits_for_its_handler_and_middleware_wraps_the_others(que
     until("only the listed event waits", lambda: queue.left() == [("listed", "retry", 0)])
     assert "order.refunded" in queue.errors()["listed"]
     assert queue.db.sql("SELECT failures, ignored FROM postbox.queue_counter") == [(0, 1)]
+
+
+def test_each_warning_of_the_database_is_logged_once(queue: Queue) -> None:
+    def add_ignored_event(event_type: str) -> None:
+        is_postgres = queue.db.kind == "postgres"
+        event_id = uuid.uuid4() if is_postgres else uuid.uuid4().bytes
+        [now] = queue.db.column("SELECT now()" if is_postgres else "SELECT utc_timestamp(6)")
+        row = {"consumer": "billing", "event_id": event_id, "event_type": event_type, "ignored_at": now}
+        queue.db.insert("postbox.queue_ignored", **row)
+
+    first, second = "order.first %s %% {0} {}", "order.second"  # a format string would change the first name
+    queue.register(event_types=json.dumps([first, second, "script"]))
+    add_ignored_event(first)
+    worker = queue.worker()
+    worker.logs(first)
+
+    # The replies in between have no list, which must not make the worker forget the first warning.
+    queue.add("between")
+    queue.settled()
+
+    # A further event changes the count in the first warning's text. A new revision makes the next reply list both.
+    add_ignored_event(first)
+    add_ignored_event(second)
+    queue.db.sql("UPDATE postbox.queue_consumer SET revision = revision + 1")
+    worker.logs(second)
+
+    log = re.sub(r"\x1b\[[0-9;]*m", "", worker.log)  # without colours
+    assert log.count(first) == 1
+    assert len(re.findall(r"\[ignored\]|code=ignored", log)) == 2
 
 
 def test_a_worker_runs_on_the_queues_first_version_and_through_its_migration(adapter, tmp_path, start):

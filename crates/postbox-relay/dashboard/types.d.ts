@@ -85,6 +85,7 @@ interface Consumer {
   workers: WorkerStatus[] | null;
   running: Running[] | null;
   unhandled: number | null;
+  aside: number | null;
   failures: number | null;
   ignored: number | null;
 }

@@ -153,10 +153,13 @@ fn ready_sink_and_route(settings: &Settings, name: &str) -> Result<(Box<dyn Conn
 /// Whether the stream's sink must look up the database's consumers, in order to fill their queues.
 fn looks_for_consumers(settings: &Settings, name: &str) -> bool {
     // If `main` has no `sink` key, subscribers may rely on it even where the configuration does not make it fill queues.
-    settings.fills_queues(name) || (name == MAIN_STREAM && settings.may_have_subscribers())
+    settings.fills_queues(name)
+        || (name == MAIN_STREAM && settings.may_have_subscribers())
+        || settings.prints_beside_subscribers(name)
 }
 
-/// If the stream prints by default, its `configured` sink takes the events until there is a consumer.
+/// If the stream prints by default, its `configured` sink takes the events until there is a consumer. If it prints on
+/// purpose, that sink takes all events, after the consumers.
 fn queue_sink(
     settings: &Settings,
     name: &str,

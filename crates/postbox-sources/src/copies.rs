@@ -15,8 +15,17 @@ const READ: &str = "find what the copy has inherited";
 const DELETE: &str = "delete what the copy has inherited";
 
 /// The consumers' tables that are emptied, in the order in which workers lock them.
-const CONSUMER_TABLES: [&str; 8] =
-    ["queue_topic", "queue_lease", "queue", "queue_lane", "queue_piece", "queue_worker", "queue_ignored", "inbox_dead"];
+const CONSUMER_TABLES: [&str; 9] = [
+    "queue_topic",
+    "queue_lease",
+    "queue",
+    "queue_lane",
+    "queue_piece",
+    "queue_worker",
+    "queue_ignored",
+    "queue_unhandled",
+    "inbox_dead",
+];
 
 /// Selects the outbox's stream in MySQL's side tables, which existing tables may share. The copy may have another name.
 const READS_OUTBOX: &str = "source_table LIKE '%.outbox (key id)'";

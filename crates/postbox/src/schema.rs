@@ -78,7 +78,7 @@ pub const POSTGRES: &[Part] = &[
     part!("audit", 1 => "postgres/audit/0001.sql", 2 => "postgres/audit/0002.sql"),
     part!("queue", 1 => "postgres/queue/0001.sql", 2 => "postgres/queue/0002.sql", 3 => "postgres/queue/0003.sql",
         4 => "postgres/queue/0004.sql", 5 => "postgres/queue/0005.sql", 6 => "postgres/queue/0006.sql",
-        7 => "postgres/queue/0007.sql", 8 => "postgres/queue/0008.sql"),
+        7 => "postgres/queue/0007.sql", 8 => "postgres/queue/0008.sql", 9 => "postgres/queue/0009.sql"),
 ];
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.

@@ -6,8 +6,14 @@ const LINES_MAX: usize = 700;
 const HEADER_LINES_MAX: usize = 10;
 
 /// No file is longer than 700 lines, unless it is generated, or is a document that other programs read in one piece.
+/// A release has one migration for each part, which repeats routines from the current schema.
 pub(super) fn size(tree: &Tree) -> Vec<String> {
-    const EXEMPT: [&str; 3] = ["Cargo.lock", "clients/go/schema/", "crates/postbox-relay/dashboard/openapi.json"];
+    const EXEMPT: [&str; 4] = [
+        "crates/postbox/schema/migrations/",
+        "Cargo.lock",
+        "clients/go/schema/",
+        "crates/postbox-relay/dashboard/openapi.json",
+    ];
 
     let own = tree.files().filter(|(path, _)| !EXEMPT.iter().any(|exempt| path.starts_with(exempt)));
     let long = own.map(|(path, text)| (path, text.lines().count())).filter(|(_, lines)| *lines > LINES_MAX);

@@ -769,7 +769,7 @@ END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 3, '46687723dce7b910', 1);
 END IF;
 END $postbox$;
--- postbox, schema "postbox": queue, version 8. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": queue, version 9. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -4017,6 +4017,1538 @@ END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 8, 'aaf78685e6e50504', 1);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 9) THEN
+IF ARRAY[
+  'column queue_worker.event_types', 'column queue_worker.revision', 'column queue_unhandled.consumer',
+  'column queue_unhandled.event_type', 'column queue_unhandled.since', 'column queue_unhandled.lane',
+  'column queue_unhandled.id', 'column queue_unhandled.is_reported', 'column queue_unhandled.aside_at',
+  'column queue_unhandled.return_from', 'key queue_unhandled.PRIMARY'
+] <@ ARRAY(
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 1
+-- A worker gets only the types that it has declared. An event without a handler waits, steps aside and returns, and
+-- only set_consumer() removes a type. The reply to a heartbeat has the consumer's warnings.
+
+-- Workers read this table before they write to any other, so it is locked first.
+ALTER TABLE "postbox".queue_worker
+  ADD COLUMN event_types text,
+  ADD COLUMN revision    bigint;
+
+CREATE INDEX queue_aside ON "postbox".queue (consumer, event_type, lane)
+WHERE state = 'aside';
+
+CREATE TABLE "postbox".queue_unhandled (
+  consumer    text COLLATE "C" NOT NULL,
+  event_type  text        NOT NULL,
+  since       timestamptz NOT NULL DEFAULT now(),
+  lane        uuid,                               -- with `id`, the event that has had no handler since then
+  id          bigint,
+  is_reported boolean     NOT NULL DEFAULT false, -- a worker that declares no types got an event, and had no handler
+  aside_at    timestamptz,                        -- when an event last stepped aside
+  return_from uuid,                               -- the lane at which queue_return() continues
+  PRIMARY KEY (consumer, event_type)
+) WITH (fillfactor = 20);
+
+CREATE FUNCTION "postbox".queue_parse_options(options text)
+RETURNS jsonb
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  given jsonb;
+BEGIN
+  BEGIN
+    given := CASE WHEN octet_length(options) <= 262144 THEN options END;
+  EXCEPTION WHEN data_exception THEN
+    given := NULL;
+  END;
+  IF jsonb_typeof(given) IS DISTINCT FROM 'object' THEN
+    RAISE EXCEPTION 'the options must be a JSON object of up to 256 KiB'
+      USING ERRCODE = 'PB012', HINT = 'For example: {"event_types": ["order.paid"], "attempts_max": 5}';
+  END IF;
+
+  PERFORM "postbox".queue_check_option(o.key, o.value)
+  FROM jsonb_each(given) o;
+
+  RETURN given;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_prepare_worker(
+  policy    "postbox".queue_consumer,
+  worker    uuid,
+  max       integer,
+  OUT types jsonb,
+  OUT late  text[]
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  SELECT w.event_types, ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at))
+  INTO types, late
+  FROM "postbox".queue_worker w
+  WHERE w.consumer = policy.consumer AND w.id = worker AND w.revision = policy.revision;
+
+  IF NOT FOUND THEN
+    types := "postbox".queue_types_of(policy.consumer, worker);
+    PERFORM "postbox".queue_find_aside(policy.consumer);
+
+    UPDATE "postbox".queue_worker w
+    SET event_types = types, revision = policy.revision
+    WHERE w.consumer = policy.consumer AND w.id = worker
+    RETURNING ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, types, w.started_at)) INTO late;
+  END IF;
+
+  IF late <> '{}' THEN
+    PERFORM "postbox".queue_return(policy.consumer, late, max);
+  END IF;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_wants_all(consumer text, counts_replaced boolean)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  RETURN (
+    SELECT bool_or(list = 'null')
+      OR bool_or(list IS NULL AND d.kind IN ('file', 'option'))
+        AND NOT bool_or(list IS NOT NULL AND d.kind IN ('worker', 'sql'))
+    FROM "postbox".queue_declaration d, jsonb_extract_path(d.options::jsonb, 'event_types') list
+    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (counts_replaced OR d.replaced_us IS NULL)
+  ) IS TRUE;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_types_of(consumer text, worker uuid)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own           jsonb;
+  has_more      boolean;                         -- the queue can have types that the present lists lack
+  is_configured boolean;                         -- a file or SQL has a list
+BEGIN
+  SELECT d.options::jsonb -> 'event_types' INTO own
+  FROM "postbox".queue_declaration d
+  WHERE d.consumer = consumer AND d.declarer = worker;
+
+  IF own IS NOT NULL THEN
+    RETURN nullif(own, 'null');
+  END IF;
+
+  SELECT bool_or(d.kind = 'worker' OR d.replaced_us IS NOT NULL),
+    bool_or(d.kind <> 'worker' AND d.options::jsonb -> 'event_types' IS NOT NULL)
+  INTO has_more, is_configured
+  FROM "postbox".queue_declaration d
+  WHERE d.consumer = consumer AND d.lapsed_us IS NULL;
+
+  IF has_more IS NOT TRUE OR worker IS NOT NULL AND NOT is_configured OR "postbox".queue_wants_all(consumer, false) THEN
+    RETURN NULL;
+  END IF;
+
+  RETURN (
+    SELECT jsonb_agg(DISTINCT name)
+    FROM "postbox".queue_declaration d, jsonb_array_elements(nullif(d.options::jsonb -> 'event_types', 'null')) name
+    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (d.kind = 'worker' OR d.replaced_us IS NULL));
+END $body$;
+
+CREATE FUNCTION "postbox".set_consumer(consumer text, options text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given     jsonb := "postbox".queue_parse_options(options);
+  types     jsonb := given -> 'event_types';
+  missing   jsonb := given;                      -- what the existing declarations cannot express
+  list      record;
+  is_enough boolean;
+  discarded bigint := 0;
+  now_us    bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  IF given = '{}' OR given - 'event_types' - 'topics' <> '{}' OR 'null' IN (types, given -> 'topics') THEN
+    RAISE EXCEPTION 'the options must have a list in event_types or topics, and no other key'
+      USING ERRCODE = 'PB012', HINT = 'declare_consumer() sets the policy, and can ask for all types or topics.';
+  END IF;
+
+  PERFORM
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.renamed_to IS NULL
+  FOR UPDATE;
+
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(left(consumer, 200))
+      USING ERRCODE = 'PB011', HINT = 'In a migration that also runs on new databases, call declare_consumer() first.';
+  END IF;
+
+  FOR list IN SELECT * FROM jsonb_each(given) LOOP
+    UPDATE "postbox".queue_declaration d
+    SET options = jsonb_set(d.options::jsonb, ARRAY[list.key], (
+      SELECT coalesce(jsonb_agg(name), '[]')
+      FROM jsonb_array_elements(list.value) name
+      WHERE d.options::jsonb -> list.key = 'null' OR d.options::jsonb -> list.key @> name))
+    WHERE d.consumer = consumer AND (d.options::jsonb -> list.key IS NOT NULL OR d.replaced_us IS NOT NULL);
+
+    -- A declaration in SQL outlasts every later file, so none is added if the others already give this list.
+    SELECT jsonb_agg(name) @> list.value
+      AND (bool_or(d.kind IN ('worker', 'sql') AND name IS NOT NULL)
+        OR NOT bool_or(d.kind IN ('file', 'option') AND d.options::jsonb -> list.key IS NULL))
+    INTO is_enough
+    FROM "postbox".queue_declaration d
+    LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
+    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (list.key = 'event_types' OR d.replaced_us IS NULL);
+
+    missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
+  END LOOP;
+
+  -- The routes of an earlier file would still bring events under these topics.
+  UPDATE "postbox".queue_declaration d
+  SET options = d.options::jsonb - 'routes'
+  WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration other
+    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL AND other.lapsed_us IS NULL);
+
+  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
+  WHERE missing <> '{}';
+
+  UPDATE "postbox".queue_consumer c
+  SET revision = c.revision + 1, event_types = coalesce(types::text, c.event_types)
+  WHERE c.consumer = consumer;
+
+  IF types IS NOT NULL THEN
+    -- Workers wait for this lock until the caller commits, so it is taken only if necessary.
+    PERFORM "postbox".queue_lock_counter(consumer)
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
+
+    UPDATE "postbox".queue e
+    SET state = 'discarded', error = 'its type was removed from the consumer'
+    WHERE e.consumer = consumer AND e.state = 'aside' AND NOT types @> to_jsonb(e.event_type);
+    GET DIAGNOSTICS discarded = ROW_COUNT;
+
+    DELETE FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
+  END IF;
+
+  INSERT INTO "postbox".queue_operation (verb, consumer, selection, events, who)
+  VALUES ('set', consumer, given, discarded, current_user);
+END $body$;
+
+CREATE FUNCTION "postbox".queue_lock_counter(consumer text)
+RETURNS void
+LANGUAGE sql
+AS $body$
+  INSERT INTO "postbox".queue_counter AS c (consumer)
+  VALUES ($1)
+  ON CONFLICT ON CONSTRAINT queue_counter_pkey DO UPDATE
+  SET ignored = c.ignored
+  WHERE false
+$body$;
+
+CREATE FUNCTION "postbox".queue_note_unhandled(
+  consumer    text,
+  event_type  text,
+  lane        uuid,
+  id          bigint,
+  is_reported boolean,
+  may_wait    boolean
+)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  since timestamptz;
+BEGIN
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  -- The time counts only while the event that started it has no handler.
+  SELECT u.since INTO since
+  FROM "postbox".queue_unhandled u
+  WHERE u.consumer = consumer AND u.event_type = event_type AND (
+    SELECT e.state IN ('suspect', 'aside') AND e.last_outcome = 'unhandled'
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.lane = u.lane AND e.id = u.id);
+
+  IF NOT FOUND THEN
+    INSERT INTO "postbox".queue_unhandled (consumer, event_type, lane, id, is_reported)
+    VALUES (consumer, event_type, lane, id, is_reported)
+    ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
+    SET since = now(), lane = excluded.lane, id = excluded.id, is_reported = excluded.is_reported;
+  END IF;
+
+  IF may_wait AND (since IS NULL OR since > now() - interval '5 minutes') THEN
+    RETURN false;
+  END IF;
+
+  -- A worker that has started since the last event stepped aside must get its turn first; see queue_returning().
+  UPDATE "postbox".queue_unhandled u
+  SET aside_at = now(), is_reported = is_reported
+  WHERE u.consumer = consumer AND u.event_type = event_type AND NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_worker w
+    WHERE w.consumer = consumer
+      AND w.started_at > u.aside_at
+      AND w.seen_at > now() - interval '15 s'
+      AND (w.event_types::jsonb @> to_jsonb(event_type)) IS NOT FALSE);
+
+  RETURN FOUND;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_skip_downtime(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET lock_timeout = '5s'
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  PERFORM "postbox".queue_lock_counter(consumer)
+  FROM "postbox".queue_unhandled u
+  WHERE u.consumer = consumer AND u.aside_at IS NULL
+  LIMIT 1;
+
+  IF FOUND THEN
+    UPDATE "postbox".queue_unhandled u
+    SET since = least(now(), u.since + (
+      SELECT now() - e.retry_at
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = u.lane AND e.id = u.id))
+    WHERE u.consumer = consumer AND u.aside_at IS NULL;
+  END IF;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_pass_over(consumer text, lane uuid, id bigint, report text)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  event       record;
+  listed      jsonb;
+  has_worker  boolean;                           -- a running worker gets this type
+  has_handler boolean;                           -- it has also declared the type
+  may_wait    boolean;
+  steps_aside boolean := false;
+BEGIN
+  SELECT e.ctid, e.event_id, e.event_type INTO event
+  FROM "postbox".queue e
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+
+  IF NOT FOUND THEN
+    RETURN true;
+  END IF;
+
+  SELECT count(*) > 0, count(d.options::jsonb -> 'event_types') > 0 INTO has_worker, has_handler
+  FROM "postbox".queue_worker w
+  LEFT JOIN "postbox".queue_declaration d ON d.consumer = consumer AND d.declarer = w.id
+  WHERE w.consumer = consumer
+    AND w.seen_at > now() - interval '15 s'
+    AND (w.event_types::jsonb @> to_jsonb(event.event_type)) IS NOT FALSE;
+
+  IF has_worker AND report IS NULL THEN
+    RETURN false;
+  END IF;
+
+  -- An empty list stands for all types, whose events wait for a handler instead of failing.
+  SELECT nullif(c.event_types, '[]') INTO listed
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field.
+  IF event.event_type <> ''
+    AND NOT listed @> to_jsonb(event.event_type)
+    AND NOT "postbox".queue_wants_all(consumer, true)
+  THEN
+    DELETE FROM "postbox".queue e
+    WHERE e.ctid = event.ctid;
+
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    VALUES (consumer, event.event_id, left(event.event_type, 255))
+    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
+    SET ignored_at = now();
+
+    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
+    PERFORM "postbox".queue_count(consumer, 0, 1);
+    RETURN true;
+  END IF;
+
+  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
+  IF NOT has_handler AND length(event.event_type) BETWEEN 1 AND 255 THEN
+    -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
+    may_wait := (listed @> to_jsonb(event.event_type)) IS NOT FALSE OR "postbox".queue_wants_all(consumer, false);
+    steps_aside := "postbox".queue_note_unhandled(consumer, event.event_type, lane, id, report IS NOT NULL, may_wait);
+  END IF;
+
+  -- The view queue_event shows both states as `retry`, and the time tells them apart.
+  UPDATE "postbox".queue e
+  SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
+    retry_at = CASE WHEN steps_aside THEN '9999-06-01' ELSE now() END,
+    last_outcome = 'unhandled',
+    error = CASE
+      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
+      ELSE coalesce(report, 'no running worker has a handler for this type')
+    END
+  WHERE e.ctid = event.ctid;
+
+  IF steps_aside THEN
+    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
+  ELSE
+    UPDATE "postbox".queue_lane l
+    SET head = id, due_at = now() + interval '5 s'
+    WHERE l.consumer = consumer AND l.lane = lane;
+  END IF;
+  RETURN true;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_returning(consumer text, types jsonb, started_at timestamptz)
+RETURNS SETOF text
+LANGUAGE sql STABLE
+AS $body$
+  SELECT u.event_type
+  FROM "postbox".queue_unhandled u
+  WHERE u.consumer = $1
+    AND ($2 @> to_jsonb(u.event_type)) IS NOT FALSE
+    AND (NOT u.is_reported OR u.aside_at < $3)
+$body$;
+
+CREATE FUNCTION "postbox".queue_return_lane(consumer text, lane uuid, types text[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  WITH returned AS (
+    UPDATE "postbox".queue e
+    SET state = 'suspect', retry_at = NULL, last_outcome = NULL, error = NULL
+    WHERE e.consumer = consumer AND e.lane = lane AND e.state = 'aside' AND e.event_type = ANY (types)
+    RETURNING e.id)
+  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
+  SELECT consumer, lane, min(r.id)
+  FROM returned r
+  HAVING count(*) > 0
+  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
+  SET head = least(l.head, excluded.head), due_at = CASE WHEN excluded.head < l.head THEN now() ELSE l.due_at END;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_return(consumer text, types text[], max integer)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
+  unhandled  record;
+  lanes      uuid[];
+  this       uuid;
+BEGIN
+  -- A receiver may be adding one of the lanes, and waiting for another that the caller has locked.
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  UPDATE "postbox".queue_lane
+  SET due_at = now()
+  WHERE ctid = ANY (ARRAY(
+    SELECT l.ctid
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at > now() AND l.due_at <= now() + interval '6 s' AND (
+      SELECT e.last_outcome = 'unhandled' AND e.event_type = ANY (types)
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id = l.head)
+    ORDER BY l.due_at
+    FOR UPDATE SKIP LOCKED));
+
+  FOR unhandled IN
+    SELECT u.ctid, u.event_type, u.return_from
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = ANY (types)
+  LOOP
+    lanes := ARRAY(
+      SELECT DISTINCT ON (e.event_type, e.lane) e.lane
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside'
+        AND (e.event_type, e.lane) >= (unhandled.event_type, coalesce(unhandled.return_from, first_lane))
+        AND e.event_type <= unhandled.event_type
+      ORDER BY e.event_type, e.lane
+      LIMIT max + 1);
+
+    FOREACH this IN ARRAY lanes[:max] LOOP
+      -- IS NOT NULL would let the planner choose the index of due lanes.
+      PERFORM
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = consumer AND l.lane = this AND num_nulls(l.due_at) = 0
+      FOR UPDATE SKIP LOCKED;
+
+      IF FOUND OR NOT EXISTS (
+        SELECT
+        FROM "postbox".queue_lane l
+        WHERE l.consumer = consumer AND l.lane = this
+      ) THEN
+        PERFORM "postbox".queue_return_lane(consumer, this, types);
+      END IF;
+    END LOOP;
+
+    -- After the last lane, another round looks for those that were leased.
+    IF lanes = '{}' AND unhandled.return_from IS NULL THEN
+      DELETE FROM "postbox".queue_unhandled u
+      WHERE u.ctid = unhandled.ctid;
+    ELSE
+      UPDATE "postbox".queue_unhandled u
+      SET since = now(), return_from = lanes[max + 1]
+      WHERE u.ctid = unhandled.ctid;
+    END IF;
+  END LOOP;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_find_aside(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  this text := '';
+BEGIN
+  LOOP
+    SELECT e.event_type INTO this
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type > this
+    ORDER BY e.event_type
+    LIMIT 1;
+    EXIT WHEN NOT FOUND;
+
+    PERFORM "postbox".queue_lock_counter(consumer);
+
+    INSERT INTO "postbox".queue_unhandled AS u (consumer, event_type, aside_at)
+    VALUES (consumer, this, now())
+    ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
+    SET aside_at = now(), is_reported = false
+    WHERE u.aside_at IS NULL;
+  END LOOP;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_quote(name text)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $body$
+  SELECT CASE
+    WHEN $1 ~ '^[A-Za-z0-9._:/-]+$' THEN $1
+    ELSE '''' || replace(regexp_replace($1, '[[:cntrl:]]', ' ', 'g'), '''', '''"''"''') || ''''
+  END
+$body$;
+
+CREATE FUNCTION "postbox".queue_warnings(consumer text, worker uuid)
+RETURNS TABLE (code text, subject text, text text)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  name      text := "postbox".queue_quote(consumer);
+  types     jsonb := "postbox".queue_types_of(consumer, worker);
+  wanted    jsonb;
+  late      text[];
+  unhandled record;
+  events    bigint;
+BEGIN
+  IF "postbox".queue_is_copy() THEN
+    code := 'copy';
+    subject := '';
+    text := format(
+      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  late := ARRAY(
+    SELECT "postbox".queue_returning(consumer, types, w.started_at)
+    FROM "postbox".queue_worker w
+    WHERE w.consumer = consumer AND w.id = worker);
+
+  FOR unhandled IN
+    SELECT u.event_type, u.aside_at, "postbox".queue_quote(u.event_type) AS quoted
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
+    ORDER BY u.event_type
+    LIMIT 100
+  LOOP
+    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
+    PERFORM
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN unhandled.event_type AND unhandled.event_type
+    ORDER BY e.event_type
+    LIMIT 1000;
+    GET DIAGNOSTICS events = ROW_COUNT;
+
+    subject := unhandled.event_type;
+    IF subject = ANY (late) THEN
+      CONTINUE WHEN unhandled.aside_at IS NULL;
+
+      code := 'late';
+      text := format(
+        'consumer %s now gets the events of the type %s that had stepped aside; they are late, so newer events of their '
+          || 'aggregates may have come first',
+        name, unhandled.quoted);
+    ELSIF unhandled.aside_at IS NULL THEN
+      code := 'unhandled';
+      text := format(
+        'no running worker of consumer %s has a handler for the type %s, so its events wait, and step aside after five '
+          || 'minutes; hint: start a worker that has the handler',
+        name, unhandled.quoted);
+    ELSE
+      CONTINUE WHEN events = 0;
+
+      code := 'aside';
+      text := format(
+        'no running worker of consumer %1$s has a handler for the type %2$s, so its events have stepped aside (at least '
+          || '%3$s); hint: they return when a worker with the handler starts; if the handler is gone for good, run '
+          || '`postbox consumers remove %1$s --type %2$s`',
+        name, unhandled.quoted, events);
+    END IF;
+    RETURN NEXT;
+  END LOOP;
+
+  SELECT coalesce(types, c.event_types::jsonb) INTO wanted
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- By default, the outbox keeps an event for seven days.
+  FOR subject IN SELECT jsonb_array_elements_text(wanted) LOOP
+    PERFORM
+    FROM "postbox".queue_ignored i
+    WHERE i.consumer = consumer
+      AND (i.event_type, i.ignored_at) > (subject, now() - interval '7 days')
+      AND i.event_type <= subject
+    ORDER BY i.event_type, i.ignored_at
+    LIMIT 1000;
+    GET DIAGNOSTICS events = ROW_COUNT;
+    CONTINUE WHEN events = 0;
+
+    code := 'ignored';
+    text := format(
+      'consumer %1$s has ignored events of the type %2$s before that type was declared (at least %3$s); hint: to deliver '
+        || 'them, run `postbox consumers backfill %1$s --ignored`; if another service has published them, see `postbox check`',
+      name, "postbox".queue_quote(subject), events);
+    RETURN NEXT;
+  END LOOP;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb := "postbox".queue_parse_options(options);
+  worker   uuid := given ->> 'worker';
+  blocks   boolean := given -> 'dead_blocks';
+  new_name text;
+  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  SELECT c.renamed_to INTO new_name
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- An old replica must still start. It gets no events.
+  IF new_name IS NOT NULL THEN
+    RAISE WARNING 'consumer % was renamed to %', consumer, new_name;
+    RETURN;
+  END IF;
+
+  IF NOT FOUND OR NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    PERFORM "postbox".subscribe(consumer);
+  END IF;
+
+  -- A relay resets the settings that only stopped workers have asked for. This one cannot wait for a relay, because no
+  -- retry makes up for an event that has overtaken a dead one.
+  IF worker IS NOT NULL AND blocks IS NULL THEN
+    SELECT nullif(bool_and(d.kind = 'worker' AND d.live_until_us <= now_us AND w.id IS NULL), false) INTO blocks
+    FROM "postbox".queue_declaration d
+    LEFT JOIN "postbox".queue_worker w
+      ON w.consumer = d.consumer AND w.id = d.declarer AND w.seen_at > now() - interval '15 s'
+    WHERE d.consumer = consumer AND d.options::jsonb @> '{"dead_blocks": false}';
+  END IF;
+
+  UPDATE "postbox".queue_consumer c
+  SET revision = c.revision + 1,
+    attempts_max = coalesce((given -> 'attempts_max')::integer, c.attempts_max),
+    backoff_ms = coalesce((given -> 'backoff_ms')::bigint, c.backoff_ms),
+    backoff_max_ms = coalesce((given -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
+    lease_ms = coalesce((given -> 'lease_ms')::bigint, c.lease_ms),
+    dead_blocks = coalesce(blocks, c.dead_blocks),
+    event_types = (
+      SELECT jsonb_agg(DISTINCT name)
+      FROM jsonb_array_elements_text(
+        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
+  WHERE c.consumer = consumer;
+
+  -- A worker has 15 seconds for its first heartbeat.
+  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
+    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
+  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
+  SET options = excluded.options,
+    declared_us = excluded.declared_us,
+    live_until_us = excluded.live_until_us,
+    replaced_us = NULL,
+    lapsed_us = NULL;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
+RETURNS timestamptz
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  due_from timestamptz;
+  now_us   bigint := extract(epoch FROM now()) * 1000000;
+BEGIN
+  SELECT l.due_at INTO due_from
+  FROM "postbox".queue_lane l
+  WHERE l.consumer = consumer AND l.due_at <= now()
+  ORDER BY l.due_at
+  LIMIT 1;
+
+  -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
+  due_from := least(due_from, now() - interval '250 ms');
+
+  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from)
+  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from)
+  ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
+  SET held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
+
+  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
+  UPDATE "postbox".queue_declaration
+  SET live_until_us = now_us
+  WHERE ctid = (
+    SELECT d.ctid
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.declarer = worker AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
+    FOR UPDATE SKIP LOCKED);
+
+  DELETE FROM "postbox".queue_worker
+  WHERE ctid = ANY (ARRAY(
+    SELECT w.ctid
+    FROM "postbox".queue_worker w
+    WHERE w.consumer = consumer AND w.seen_at < now() - interval '1 hour'
+    FOR UPDATE SKIP LOCKED));
+
+  RETURN due_from;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
+  policy      "postbox".queue_consumer,
+  worker      uuid,
+  concurrency integer,
+  held        text,
+  max         integer,
+  batch       integer,
+  due_from    timestamptz
+)
+RETURNS text[]
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  this      record;                              -- the current lane
+  event     record;
+  events    text[] := '{}';
+  bytes     bigint := 0;
+  leased    tid[] := '{}';                       -- the lanes of all new leases
+  is_unused boolean := true;                     -- `this` is in no lease yet
+  is_last   boolean := false;                    -- this call takes no further lease
+  has_trial boolean;                             -- the worker has a recent trial
+  busy      integer;                             -- the number of leases in `held`
+  prepared  record;
+  types     jsonb;                               -- see queue_prepare_worker()
+  late      text[];
+  others    text[] := '{}';                      -- the types that are left for other workers
+  passes    integer := 500;                      -- how many more events this call may pass over
+  is_passed boolean;
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  due CURSOR FOR
+    SELECT l.ctid, l.lane, l.head, l.due_at
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+      AND l.ctid <> ALL (leased)
+      AND (others = '{}' OR (
+        SELECT e.event_type = ANY (others)
+        FROM "postbox".queue e
+        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+        ORDER BY e.id
+        LIMIT 1) IS NOT TRUE)
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
+BEGIN
+  IF policy.event_types IS NOT NULL THEN
+    prepared := "postbox".queue_prepare_worker(policy, worker, max);
+    types := prepared.types;
+    late := prepared.late;
+  END IF;
+
+  OPEN due;
+  FETCH due INTO this;
+  IF NOT FOUND OR "postbox".queue_is_copy() THEN
+    CLOSE due;
+    RETURN events;
+  END IF;
+
+  FOR taken IN 0..max - 1 LOOP
+    DECLARE
+      lease    uuid;
+      room     integer := batch;                 -- how many more events fit into this lease
+      runs     integer := 0;                     -- the number of lanes in this lease
+      is_trial boolean := false;
+      lanes    uuid[];
+      firsts   bigint[];
+      lasts    bigint[];
+    BEGIN
+      <<filling>>
+      WHILE room > 0 LOOP
+        IF NOT is_unused THEN
+          FETCH due INTO this;
+          is_last := NOT FOUND;
+          EXIT WHEN is_last;
+        END IF;
+        is_unused := false;
+        is_passed := false;
+
+        IF late <> '{}' THEN
+          PERFORM "postbox".queue_return_lane(policy.consumer, this.lane, late);
+
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM "postbox".queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+        END IF;
+
+        FOR event IN
+          SELECT e.*
+          FROM "postbox".queue e
+          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
+            AND e.state IN ('new', 'suspect', 'dead')
+          ORDER BY e.id
+          LIMIT room
+        LOOP
+          EXIT WHEN event.state = 'dead';
+
+          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> '';
+          EXIT WHEN is_passed;
+
+          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
+          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
+          IF is_last OR runs > 0 AND event.state = 'suspect' THEN
+            is_unused := this.lane IS DISTINCT FROM lanes[runs];
+            EXIT filling;
+          END IF;
+
+          -- This event needs a trial.
+          IF event.last_outcome = 'abandoned' THEN
+            IF busy IS NULL THEN
+              SELECT count(*), bool_or((
+                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
+                FROM "postbox".queue_lease s
+                WHERE s.id = h.id::uuid AND s.state = 'open'))
+              INTO busy, has_trial
+              FROM json_object_keys(held::json) h (id);
+            END IF;
+            CONTINUE filling WHEN has_trial;
+
+            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
+            is_last := busy + taken >= concurrency;
+            EXIT filling WHEN is_last;
+            is_trial := true;
+            has_trial := true;
+          END IF;
+
+          IF this.lane IS DISTINCT FROM lanes[runs] THEN
+            runs := runs + 1;
+            lanes[runs] := this.lane;
+            firsts[runs] := event.id;
+            leased := array_append(leased, this.ctid);
+            lease := coalesce(lease, gen_random_uuid());
+          END IF;
+          lasts[runs] := event.id;
+          bytes := bytes + coalesce(octet_length(event.payload), 0);
+
+          events := array_append(events, json_build_object(
+            'lease', lease,
+            'event_id', event.event_id,
+            'event_type', event.event_type,
+            'aggregate_type', event.aggregate_type,
+            'aggregate_id', event.aggregate_id,
+            'aggregate_seq', event.aggregate_seq::text,
+            'schema_version', event.schema_version,
+            'content_type', event.content_type,
+            'headers', event.headers::text,
+            'payload', encode(event.payload, 'hex'),
+            'topic', event.topic,
+            'attempts', event.attempts,
+            'received_at', event.received_at,
+            'refuses_commit', policy.refuses_commit)::text);
+
+          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+          EXIT WHEN room = 0;
+        END LOOP;
+
+        CONTINUE WHEN this.lane = lanes[runs];
+
+        IF is_passed IS NOT TRUE THEN
+          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
+          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
+        ELSIF passes = 0 THEN
+          -- The worker would take an empty reply for an empty queue, and wait.
+          PERFORM pg_notify('postbox_queue', policy.consumer);
+          is_last := true;
+          EXIT;
+        ELSIF "postbox".queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
+          passes := passes - 1;
+
+          -- Go on with the lane's next event.
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM "postbox".queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+          is_unused := (this.due_at <= now()) IS TRUE;
+        ELSE
+          passes := passes - 1;
+          others := others || event.event_type;
+
+          -- A new cursor leaves the lanes of that type alone.
+          CLOSE due;
+          OPEN due;
+        END IF;
+      END LOOP;
+
+      IF runs > 0 THEN
+        INSERT INTO "postbox".queue_lease (
+          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, expires_at)
+        VALUES (
+          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial,
+          clock_timestamp() + policy.lease_ms * interval '1 ms');
+      END IF;
+    END;
+    EXIT WHEN is_last;
+  END LOOP;
+  CLOSE due;
+
+  UPDATE "postbox".queue_lane l
+  SET due_at = NULL
+  WHERE l.ctid = ANY (leased);
+
+  RETURN events;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_store(
+  consumer        text,
+  term            text,
+  messages        integer,
+  event_ids       uuid[],
+  lanes           uuid[],
+  states          text[],
+  errors          text[],
+  topics          text[],
+  event_types     text[],
+  aggregate_types text[],
+  aggregate_ids   text[],
+  aggregate_seqs  bigint[],
+  schema_versions integer[],
+  content_types   text[],
+  headers         json[],
+  payloads        bytea[],
+  digests         bigint[]
+)
+RETURNS integer
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  total     integer := cardinality(event_ids);
+  receiver  tid;
+  last_id   bigint;
+  fresh     uuid[];
+  is_repeat boolean[];                           -- for each event; null if all are fresh
+  this      uuid;
+BEGIN
+  -- The commit must be durable, because the broker forgets these messages after it.
+  IF current_setting('synchronous_commit') = 'off' THEN
+    PERFORM set_config('synchronous_commit', 'on', true);
+  END IF;
+
+  SELECT r.ctid, r.last_id INTO receiver, last_id
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
+  FOR UPDATE;
+  IF NOT FOUND THEN
+    RETURN NULL;
+  END IF;
+
+  -- A rename may have committed while this call waited for the lock.
+  PERFORM
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL;
+  IF FOUND THEN
+    RETURN NULL;
+  END IF;
+
+  fresh := "postbox".queue_accept(consumer, event_ids, digests);
+
+  -- An event that was ignored is no duplicate if the consumer wants its type now.
+  IF cardinality(fresh) < total THEN
+    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
+      SELECT m.event_id
+      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
+      JOIN "postbox".queue_consumer c ON c.consumer = consumer
+      WHERE m.state <> 'ignored' AND (
+        c.event_types IS NULL
+        OR c.event_types::jsonb @> to_jsonb(m.event_type)
+        OR (SELECT "postbox".queue_wants_all(consumer, true)))
+      EXCEPT
+      SELECT unnest(fresh)));
+
+    is_repeat := ARRAY(
+      SELECT event_ids[n] NOT IN (SELECT unnest(fresh))
+      FROM generate_series(1, total) n);
+  END IF;
+
+  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
+  IF 'ignored' = ANY (states) THEN
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    SELECT consumer, event_ids[n], left(event_types[n], 255)
+    FROM generate_series(1, total) n
+    WHERE states[n] = 'ignored'
+      AND is_repeat[n] IS NOT TRUE
+      AND event_types[n] <> 'postbox.heartbeat'
+      AND strpos(headers[n]::text, '"dead-attempts":') = 0
+    ON CONFLICT DO NOTHING;
+  END IF;
+
+  -- Subscripts cost less than an unnest() for each array. They take constant time only in a generic plan.
+  WITH stored AS (
+    INSERT INTO "postbox".queue AS e (
+      consumer, id, event_id, lane, state, is_raw,
+      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
+      schema_version, content_type, headers, payload, digest)
+    SELECT
+      consumer, last_id + n, event_ids[n], lanes[n], replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
+      errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
+      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n]
+    FROM generate_series(1, total) n
+    WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
+    RETURNING e.lane, e.id, e.state)
+  -- The lanes are locked last, because workers skip or wait for them until the commit.
+  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
+  SELECT consumer, s.lane, min(s.id)
+  FROM stored s
+  WHERE s.state IN ('new', 'dead')
+  GROUP BY s.lane
+  ORDER BY s.lane
+  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
+  SET head = l.head
+  WHERE false;
+
+  last_id := last_id + total;
+
+  -- An early event enters its lane at once if no lower number is missing.
+  IF 'early' = ANY (states) THEN
+    FOR this IN
+      SELECT DISTINCT m.lane
+      FROM unnest(lanes, states) m (lane, state)
+      WHERE m.state = 'early'
+      ORDER BY 1
+    LOOP
+      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
+    END LOOP;
+  END IF;
+
+  UPDATE "postbox".queue_receiver r
+  SET last_id = last_id,
+    received = r.received + cardinality(fresh),
+    duplicates = r.duplicates + messages - cardinality(fresh)
+  WHERE r.ctid = receiver;
+
+  PERFORM pg_notify('postbox_queue', consumer)
+  WHERE cardinality(fresh) > 0;
+
+  RETURN cardinality(fresh);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_record(lease "postbox".queue_lease)
+RETURNS text
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  policy    "postbox".queue_consumer;
+  dead      text;                                -- the state that this consumer's dead events get
+  is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
+BEGIN
+  IF lease.state = 'released' THEN
+    RETURN NULL;
+  END IF;
+
+  SELECT c.* INTO policy
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = lease.consumer;
+  dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
+
+  -- Only the first event of each lane gets the time, because the others wait behind it.
+  IF lease.state = 'deferred' THEN
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      UPDATE "postbox".queue e
+      SET retry_at = lease.retry_at,
+        error = coalesce(lease.error, 'the handler deferred the event'),
+        last_outcome = NULL
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
+    END LOOP;
+    RETURN NULL;
+  END IF;
+
+  -- Any event of the lease may have left writes, so none of them runs again by itself.
+  IF lease.state = 'ended' THEN
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      UPDATE "postbox".queue e
+      SET state = dead,
+        attempts = e.attempts + 1,
+        last_outcome = NULL,
+        error = 'the handler ended its own transaction, so some of its writes may have stayed: '
+          || coalesce(lease.error, 'the worker stopped before the handler returned')
+          || '; hint: remove the commit or rollback, and check those writes before you retry the event'
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
+        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+        AND e.state IN ('new', 'suspect');
+    END LOOP;
+    RETURN 'failure';
+  END IF;
+
+  -- The culprit is unknown, so no attempt is used. Each event runs alone next time.
+  IF is_batch OR lease.state = 'abandoned' AND NOT lease.is_trial THEN
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      UPDATE "postbox".queue e
+      SET state = 'suspect', last_outcome = CASE WHEN lease.state = 'abandoned' AND NOT is_batch THEN lease.state END
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
+        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+        AND e.state IN ('new', 'suspect');
+    END LOOP;
+    RETURN NULL;
+  END IF;
+
+  IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
+    RETURN 'unhandled';
+  END IF;
+
+  -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
+  UPDATE "postbox".queue e
+  SET attempts = e.attempts + 1,
+    error = coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed'),
+    retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
+    state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
+    last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
+  WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
+  RETURN 'failure';
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_close(consumer text, leases tid[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  lease     "postbox".queue_lease;
+  applied   uuid[];
+  lanes     uuid[] := '{}';
+  failures  integer := 0;
+  unhandled "postbox".queue_lease[] := '{}';
+BEGIN
+  IF cardinality(leases) = 0 THEN
+    RETURN;
+  END IF;
+
+  FOR lease IN
+    DELETE FROM "postbox".queue_lease s
+    WHERE s.ctid = ANY (leases)
+    RETURNING s.*
+  LOOP
+    lanes := lanes || lease.lanes;
+    IF lease.state <> 'done' THEN
+      CASE "postbox".queue_record(lease)
+        WHEN 'failure' THEN failures := failures + 1;
+        WHEN 'unhandled' THEN unhandled := unhandled || lease;
+        ELSE NULL;
+      END CASE;
+      CONTINUE;
+    END IF;
+
+    applied := '{}';
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      WITH gone AS (
+        DELETE FROM "postbox".queue e
+        WHERE e.consumer = consumer AND e.lane = lease.lanes[run]
+          AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+          AND e.state IN ('new', 'suspect')
+        RETURNING e.event_id)
+      SELECT applied || array_agg(g.event_id) INTO applied
+      FROM gone g;
+    END LOOP;
+
+    INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
+    VALUES (consumer, lease.ended_at, lease.id, applied);
+  END LOOP;
+
+  -- The lanes are locked in sorted order, to avoid deadlocks.
+  IF cardinality(lanes) > 1 THEN
+    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
+  END IF;
+  PERFORM "postbox".queue_advance(consumer, lanes);
+
+  IF failures > 0 THEN
+    PERFORM "postbox".queue_count(consumer, failures, 0);
+  END IF;
+
+  FOREACH lease IN ARRAY unhandled LOOP
+    PERFORM "postbox".queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
+  END LOOP;
+END $body$;
+
+CREATE OR REPLACE PROCEDURE "postbox".dispatch_leases(
+  consumer     text,
+  worker       text,
+  name         text,
+  concurrency  integer,
+  held         text,
+  max          integer,
+  batch        integer,
+  report       text,
+  INOUT events text DEFAULT NULL,
+  INOUT status text DEFAULT NULL
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb := report;
+  lease    text;
+  is_lost  boolean;
+  lost     text[] := '{}';
+  drained  boolean;
+  lease_ms bigint;
+  seen_at  timestamptz;
+  revised  boolean;
+  warnings json;
+BEGIN
+  IF given #> '{with_transaction,0}' IS NOT NULL THEN
+    FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
+      CALL "postbox".check_lease(lease, is_lost);
+      lost := CASE WHEN is_lost THEN lost || lease ELSE lost END;
+    END LOOP;
+  END IF;
+
+  -- The call's own transaction usually serves.
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+
+  -- A change to the declarations can make events return in this call, and its reply must say so.
+  SELECT c.lease_ms, w.seen_at, w.id IS NULL OR w.revision <> c.revision INTO lease_ms, seen_at, revised
+  FROM "postbox".queue_consumer c
+  LEFT JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker::uuid
+  WHERE c.consumer = consumer;
+
+  -- A worker that ends when the queue is empty would never have run for five minutes.
+  IF seen_at IS NULL AND given -> 'until_empty' IS DISTINCT FROM 'true' THEN
+    PERFORM "postbox".queue_skip_downtime(consumer);
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+
+  -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
+  IF given #> '{done,0}' IS NOT NULL THEN
+    PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
+  ELSE
+    SET LOCAL synchronous_commit = off;
+  END IF;
+
+  IF given -> 'strict' = 'true' THEN
+    SET LOCAL postbox.strict = 'on';
+  END IF;
+
+  events := "postbox".queue_dispatch(consumer, worker::uuid, name, concurrency, held, max, batch);
+
+  IF given #> '{without_transaction,0}' IS NOT NULL THEN
+    SET LOCAL enable_seqscan = off;
+
+    lost := lost || ARRAY(
+      SELECT running.id
+      FROM jsonb_array_elements_text(given -> 'without_transaction') running (id)
+      WHERE consumer IS DISTINCT FROM (
+        SELECT s.consumer
+        FROM "postbox".queue_lease s
+        WHERE s.id = running.id::uuid AND s.state = 'open'));
+  END IF;
+
+  IF given -> 'until_empty' = 'true' THEN
+    drained := events = '[]' AND held::jsonb = '{}' AND "postbox".is_drained(consumer) AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue_worker w
+      JOIN "postbox".queue_consumer c ON c.consumer = w.consumer AND c.event_types IS NOT NULL AND NOT c.is_paused
+      CROSS JOIN "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
+      WHERE w.consumer = consumer AND w.id = worker::uuid);
+  END IF;
+
+  IF revised OR now() - seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > seen_at THEN
+    SELECT coalesce(json_agg(w), '[]') INTO warnings
+    FROM "postbox".queue_warnings(consumer, worker::uuid) w;
+  END IF;
+
+  -- The stored heartbeat can be 900 ms older than this call.
+  status := json_strip_nulls(json_build_object(
+    'lost', lost,
+    'is_drained', drained IS TRUE,
+    'lease_ms', greatest(lease_ms, 3000) - 900,
+    'warnings', warnings));
+  COMMIT;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
+RETURNS TABLE (
+  lease          uuid,
+  event_id       uuid,
+  event_type     text,
+  aggregate_type text,
+  aggregate_id   text,
+  aggregate_seq  bigint,
+  schema_version integer,
+  content_type   text,
+  headers        json,
+  payload        bytea,
+  topic          text,
+  attempts       integer,
+  received_at    timestamptz
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  policy  record;
+  this    record;                                -- the current lane
+  event   record;
+  room    integer := max;                        -- how many more events fit into the batch
+  bytes   bigint := 0;
+  runs    integer := 0;                          -- the number of lanes in the batch
+  lanes   uuid[];
+  firsts  bigint[];
+  lasts   bigint[];
+  types   jsonb;                                 -- see queue_types_of()
+  late    text[];                                -- see queue_returning()
+  passed  bigint;                                -- the id of an event of another type
+  passes  integer := 500;                        -- how many more of those this call may pass over
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  due CURSOR FOR
+    SELECT l.lane, l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at <= now()
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
+      USING ERRCODE = 'PB010',
+      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
+  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c.lease_ms, c.is_paused, c.event_types INTO policy
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
+  PERFORM set_config('synchronous_commit', 'off', true);
+
+  PERFORM "postbox".queue_settle(consumer);
+
+  IF random() < 0.01 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  IF policy.is_paused OR "postbox".queue_is_copy() THEN
+    RETURN;
+  END IF;
+
+  IF policy.event_types IS NOT NULL THEN
+    types := "postbox".queue_types_of(consumer, NULL);
+    late := ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL));
+  END IF;
+
+  IF late <> '{}' THEN
+    PERFORM "postbox".queue_return(consumer, late, max);
+  END IF;
+
+  OPEN due;
+  WHILE room > 0 AND passes > 0 LOOP
+    FETCH due INTO this;
+    EXIT WHEN NOT FOUND;
+    passed := NULL;
+
+    IF late <> '{}' THEN
+      PERFORM "postbox".queue_return_lane(consumer, this.lane, late);
+      this.head := 0;
+    END IF;
+
+    FOR event IN
+      SELECT e.*
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT room
+    LOOP
+      EXIT WHEN event.state = 'dead';
+
+      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
+        passed := event.id;
+        EXIT;
+      END IF;
+
+      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
+      bytes := bytes + coalesce(octet_length(event.payload), 0);
+      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
+        room := 0;
+        EXIT;
+      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
+        runs := runs + 1;
+        lanes[runs] := this.lane;
+        firsts[runs] := event.id;
+        lease := coalesce(lease, gen_random_uuid());
+      END IF;
+      lasts[runs] := event.id;
+
+      event_id := event.event_id;
+      event_type := event.event_type;
+      aggregate_type := event.aggregate_type;
+      aggregate_id := event.aggregate_id;
+      aggregate_seq := event.aggregate_seq;
+      schema_version := event.schema_version;
+      content_type := event.content_type;
+      headers := event.headers;
+      payload := event.payload;
+      topic := event.topic;
+      attempts := event.attempts;
+      received_at := event.received_at;
+      RETURN NEXT;
+
+      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+      EXIT WHEN room = 0;
+    END LOOP;
+
+    IF this.lane = lanes[runs] THEN
+      UPDATE "postbox".queue_lane l
+      SET due_at = NULL
+      WHERE l.consumer = consumer AND l.lane = this.lane;
+    ELSIF passed IS NOT NULL THEN
+      passes := passes - 1;
+
+      -- Only a new cursor sees the lane's next event.
+      IF "postbox".queue_pass_over(consumer, this.lane, passed, NULL) THEN
+        CLOSE due;
+        OPEN due;
+      END IF;
+    ELSIF room > 0 THEN
+      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
+      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
+    END IF;
+  END LOOP;
+  CLOSE due;
+
+  IF runs > 0 THEN
+    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
+    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
+  END IF;
+END $body$;
+
+-- A role that can read or change the table `queue` can do the same with the new table, and can call the new functions.
+DO $body$
+DECLARE
+  queue     regclass := pg_typeof(NULL::"postbox".queue)::text;
+  unhandled regclass := pg_typeof(NULL::"postbox".queue_unhandled)::text;
+  granted   record;
+  routine   regprocedure;
+BEGIN
+  FOR granted IN
+    SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
+      CASE a.privilege_type WHEN 'SELECT' THEN 'SELECT' ELSE 'SELECT, INSERT, UPDATE, DELETE' END AS privileges
+    FROM pg_catalog.pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
+  LOOP
+    EXECUTE format('GRANT %s ON %s TO %s', granted.privileges, unhandled, granted.role);
+
+    FOR routine IN
+      SELECT p.oid
+      FROM pg_catalog.pg_proc p
+      JOIN pg_catalog.pg_class c ON c.relnamespace = p.pronamespace
+      WHERE c.oid = queue
+        AND p.proname IN (
+          'queue_parse_options', 'queue_prepare_worker', 'queue_wants_all', 'queue_types_of', 'set_consumer',
+          'queue_lock_counter', 'queue_note_unhandled', 'queue_skip_downtime', 'queue_pass_over', 'queue_returning',
+          'queue_return_lane', 'queue_return', 'queue_find_aside', 'queue_quote', 'queue_warnings')
+        AND p.proacl IS NOT NULL
+    LOOP
+      EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, granted.role);
+    END LOOP;
+  END LOOP;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, 'fde6c6c5575745e0', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

@@ -165,8 +165,9 @@ fn consumer_remarks(consumer: &Consumer<'_>) -> Vec<String> {
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
     ];
 
-    let of_workers =
-        consumer.worker_problems().map(|problem| format!("{}; hint: {}", problem.message.to_lowercase(), problem.hint));
+    let of_workers = consumer
+        .worker_problems()
+        .map(|problem| format!("{}; hint: {}", problem.message.to_lowercase(), escape::line(&problem.hint)));
     remarks.into_iter().flatten().chain(of_workers).map(|remark| format!("{name}: {remark}\n")).collect()
 }
 

@@ -43,7 +43,7 @@ pub(crate) use load::log_format;
 pub(crate) use observability::OtlpSection;
 pub(crate) use observability::{LogFormat, NotifySection};
 pub(crate) use postbox_sources::internal::queue::MAIN_STREAM;
-pub(crate) use receive::{Begin, DeadLetters, Field, Provenance, ReceiveSettings, looks_like_pattern, topic_matches};
+pub(crate) use receive::{Begin, DeadLetters, Field, Provenance, ReceiveSettings, looks_like_pattern};
 pub use reference::DEFAULT_TOML;
 pub use released::{Config, SinkName, SourceSection, StreamSection, load};
 pub(crate) use scratch::SCRATCH_STREAM;

@@ -37,6 +37,14 @@ impl Settings {
         self.missing_sink().is_some()
     }
 
+    /// Whether this stream has `sink = "stdout"`, and consumers can subscribe to it. Printing an event records it as
+    /// published, so the subscribers must get it too.
+    pub(crate) fn prints_beside_subscribers(&self, stream: &str) -> bool {
+        let prints = self.stream.get(stream).is_some_and(|section| section.prints() && !section.sink_is_implicit);
+
+        prints && stream == MAIN_STREAM && self.has_outbox_beside_queue()
+    }
+
     /// `None` if `main` is absent or has a `sink` key, or if no consumer could subscribe to it.
     fn missing_sink(&self) -> Option<MissingSink> {
         let main = self.stream.get(MAIN_STREAM)?;

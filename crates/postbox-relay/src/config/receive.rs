@@ -15,8 +15,9 @@ use postbox_engine::{SourceError, SourceErrorKind};
 use postbox_sinks::connector::{RelayContext, SinkOptions, check_range};
 use postbox_sinks::internal::schemas::RegistryOptions;
 use postbox_sinks::registry::{SinkTable, SinkType};
-use postbox_sources::admin::ErrorMatch;
-use postbox_sources::internal::queue::{MAIN_STREAM, Names, Options, Policy, Recognition, StoredConsumer};
+use postbox_sources::internal::queue::{
+    Additions, MAIN_STREAM, Names, Options, Policy, Recognition, StoredConsumer, Unlisted, topic_matches,
+};
 use serde::de::{Error, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Value, json};
@@ -293,12 +294,6 @@ impl Settings {
     }
 }
 
-/// Whether an entry of `topics` selects a topic.
-pub(crate) fn topic_matches(pattern: &str, topic: &str) -> bool {
-    // `>` is a NATS wildcard. `ErrorMatch` is used only for its patterns, in which `*` matches any text.
-    pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic)
-}
-
 impl ReceiveSettings {
     /// What `--consumer` stands for. `source` is that of the stream `main`.
     pub(crate) fn subscriber(source: Option<String>) -> ReceiveSettings {
@@ -402,10 +397,12 @@ impl ReceiveSettings {
             event_types: self.event_types.clone(),
             recognition: self.recognition,
             id_field: self.fields.event_id.as_ref().map(Field::to_string).unwrap_or_default(),
-            // Callers that have read the database's list of consumers replace these two. A file's consumer must be
+            // Callers that have read the database's list of consumers replace the rest. A file's consumer must be
             // registered only if the queue is too old for declarations.
             must_register: self.provenance == Provenance::File,
             guard: None,
+            unlisted: Unlisted::default(),
+            additions: Additions::default(),
         }
     }
 

@@ -161,7 +161,7 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
 
     for problem in consumer.worker_problems() {
         let severity = if problem.stops_all { Failing } else { Warning };
-        add(severity, problem.code, problem.message, problem.hint);
+        add(severity, problem.code, problem.message, &problem.hint);
     }
     problems
 }

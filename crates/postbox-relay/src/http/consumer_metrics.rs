@@ -49,6 +49,9 @@ const GAUGES: &[Metric<Option<f64>>] = &[
     ("postbox_consumer_unhandled_events", "Events of a listed type that wait for a handler", |status| {
         Some(status.work.as_ref()?.unhandled as f64)
     }),
+    ("postbox_consumer_aside_events", "Events that have stepped aside until a worker has a handler", |status| {
+        Some(status.work.as_ref()?.aside.values().sum::<u64>() as f64)
+    }),
 ];
 
 const COUNTERS: &[Metric<u64>] = &[

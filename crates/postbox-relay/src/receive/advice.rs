@@ -4,9 +4,8 @@
 //! table of event ids by which a consumer drops duplicates.
 
 use postbox_sources::admin::Finding;
-use postbox_sources::internal::queue::{DeclarerKind, SET_ASIDE, StoredConsumer};
+use postbox_sources::internal::queue::{MAIN_STREAM, SET_ASIDE, StoredConsumer};
 use std::fmt;
-use std::time::Duration;
 
 /// A problem, with a hint that says how to fix it.
 pub(crate) struct Advice {
@@ -36,27 +35,39 @@ pub(crate) fn shell_quote(name: &str) -> String {
     if is_plain { name.into() } else { format!("'{}'", name.replace('\'', r"'\''")) }
 }
 
-/// The time since the last process that declared the consumer stopped. `None` if one runs, or if SQL has declared it.
-pub(super) fn undeclared_for(consumer: &StoredConsumer, now: i64) -> Option<Duration> {
-    // A consumer is attended while a running process declares it, or a worker or receiver serves it. A declaration by SQL
-    // has no process that could stop. `current` leaves out the declarations that have lapsed.
-    if consumer.is_attended() || consumer.current().any(|declaration| declaration.kind == DeclarerKind::Sql) {
-        return None;
-    }
-
-    let stopped_at = consumer.declarations.iter().map(|declaration| declaration.live_until).max()?;
-    Some(Duration::from_micros(now.abs_diff(stopped_at)))
+/// Repeats a flag for each of these values, as in `--type a --type b`.
+pub(crate) fn flags<'a>(flag: &str, values: impl IntoIterator<Item = &'a String>) -> String {
+    Vec::from_iter(values.into_iter().map(|value| format!("{flag} {}", shell_quote(value)))).join(" ")
 }
 
-pub(crate) fn abandoned(name: &str) -> Advice {
-    let quoted = shell_quote(name);
+/// Nothing tells a consumer that runs on a schedule from one that is gone, so the hint changes nothing.
+pub(crate) fn stopped(name: &str) -> Advice {
     Advice {
-        problem: format!("consumer {name} seems abandoned: no running process declares it, or works for it"),
-        hint: format!(
-            "if it is gone for good, run `postbox consumers remove {quoted}`; if it has a new name, run `postbox consumers \
-             rename {quoted} NEW` instead"
-        ),
+        problem: format!("no process of consumer {name} is running, so its queue keeps its events without a limit"),
+        hint:
+            "start its worker, unless that runs on a schedule; if the consumer has a new name or is gone for good, see \
+               `postbox consumers --help`"
+                .into(),
     }
+}
+
+pub(crate) fn dropped_topics(consumer: &StoredConsumer) -> Option<Advice> {
+    let name = &consumer.name;
+    let topics = consumer.narrower_topics(MAIN_STREAM)?;
+
+    Some(Advice {
+        problem: format!("consumer {name} still gets events by the topics or routes of an earlier declaration"),
+        hint: format!(
+            "if none of its workers needs those, run `postbox consumers set {} {}`",
+            shell_quote(name),
+            flags("--topic", &topics)
+        ),
+    })
+}
+
+/// Reports events that a backfill, a rename or a take-back puts out of order.
+pub(crate) fn lateness(name: &str, count: usize) -> String {
+    format!("{count} events come after newer events of their aggregates, which {name} has already got")
 }
 
 pub(crate) fn renamed(name: &str, new_name: &str) -> Advice {

@@ -9,7 +9,7 @@
 //! that is too old for them. `sink_is_implicit` means that this relay's configuration names no sink.
 
 use super::advice;
-use super::history::{History, keeps_ids};
+use super::history::{History, Owed, keeps_ids};
 use super::queues::Queues;
 use crate::config::{MAIN_STREAM, Settings};
 use crate::failure::with_causes;
@@ -167,7 +167,7 @@ impl Handover {
             // A live receiver brings its consumer the events from the broker. `owed` lists the events that a consumer
             // has asked for and never received.
             for consumer in roster.consumers.iter().filter(|consumer| !consumer.has_live_receiver) {
-                if !history.owed(consumer, roster).await?.is_empty() {
+                if history.owed(consumer, roster).await?.events > 0 {
                     self.queues.warn_once(advice::bypassed(&consumer.name).to_string());
                 }
             }
@@ -203,9 +203,12 @@ pub(crate) async fn take_back(history: &History, mark: &Mark, report: impl Fn(&s
             ));
         }
 
-        let events = Box::pin(history.catch_up(consumer, &roster)).await?;
+        let Owed { events, late, .. } = Box::pin(history.catch_up(consumer, &roster)).await?;
         if events > 0 {
             report(&format!("consumer {name} has got {events} events from the outbox that another relay had left out"));
+        }
+        if late > 0 {
+            report(&advice::lateness(name, late));
         }
     }
     history.link.clear_mark(mark).await

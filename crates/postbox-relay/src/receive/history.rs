@@ -6,11 +6,15 @@
 
 use super::decode::is_heartbeat;
 use super::targets::Target;
-use crate::config::{MAIN_STREAM, Settings, topic_matches};
+use crate::config::{MAIN_STREAM, Settings};
 use postbox_engine::{Event, Route, SourceError, SourceErrorKind};
 use postbox_sources::acts::{Moment, Selection};
 use postbox_sources::admin::Admin;
-use postbox_sources::internal::queue::{Declaration, Inlet, Link, Names, Policy, QueueEvent, Roster, StoredConsumer};
+use postbox_sources::internal::queue::{
+    Declaration, Inlet, Link, Names, Policy, QueueEvent, Receipt, Roster, StoredConsumer, topic_matches,
+};
+use std::collections::{HashMap, HashSet};
+use std::hash::Hash;
 use std::sync::Arc;
 use uuid::Uuid;
 
@@ -36,9 +40,24 @@ pub(crate) struct Entry {
     pub(crate) key: u64,
     /// In microseconds since the Unix epoch.
     pub(crate) written_at: i64,
+    /// The consumer cannot have applied it before this time.
+    pub(crate) wanted_since: i64,
+    /// Whether the consumer lists its type.
+    pub(crate) is_listed: bool,
     row_id: i64,
     /// The event's id in the outbox, which differs from `id` for some tenants.
     outbox_event_id: Uuid,
+}
+
+/// The events that a consumer has missed, because the stream has delivered them elsewhere.
+#[derive(Default)]
+pub(crate) struct Owed {
+    /// The number of those whose types it lists.
+    pub(crate) events: usize,
+    /// How many of those would come after a newer event of their aggregate.
+    pub(crate) late: usize,
+    /// The events of other types are included, because the consumer may want them later.
+    entries: Vec<Entry>,
 }
 
 pub(crate) struct History {
@@ -64,8 +83,8 @@ impl History {
         })
     }
 
-    /// The selected events that have the consumer's topics and types, in their order. `selects` gets each one's topic
-    /// and time.
+    /// The selected events that have the consumer's topics, in the order of their delivery. `selects` gets each one's
+    /// topic and time.
     pub(crate) async fn list(
         &self,
         target: &Target,
@@ -74,20 +93,25 @@ impl History {
     ) -> Result<Vec<Entry>, SourceError> {
         // Sequence order needs every number, whatever its event's type.
         let types = target.policy.event_types.as_ref().filter(|_| !target.policy.requires_sequence);
+        let additions = self.link.confirm_additions(&target.name, &target.policy.additions).await?;
 
         let mut entries = Vec::new();
         let mut visit = |event: &Event, written_at: Option<i64>| {
             let Ok(Some(message)) = self.route.message(event, IS_REPLAY) else { return };
             let written_at = written_at.unwrap_or_default();
 
-            let has_type = types.is_none_or(|types| types.iter().any(|name| name == event.event_type()));
             // `has_topic` also tries the topics that other declarations' routes give the event.
-            let is_wanted =
-                has_type && target.wants(&message) && target.has_topic(&message, |topic| selects(topic, written_at));
+            let is_wanted = target.wants(&message) && target.has_topic(&message, |topic| selects(topic, written_at));
             if is_wanted && !is_heartbeat(event.aggregate_type(), event.event_type()) {
-                let id = message.id_text().parse().expect("a message's id is a UUID");
-                let outbox_event_id = Uuid::from_bytes(event.event_id());
-                entries.push(Entry { id, key: event.key(), written_at, row_id: event.id(), outbox_event_id });
+                entries.push(Entry {
+                    id: message.id_text().parse().expect("a message's id is a UUID"),
+                    key: event.key(),
+                    written_at,
+                    wanted_since: additions.wanted_since(&message.destination, event.event_type()),
+                    is_listed: types.is_none_or(|types| types.iter().any(|name| name == event.event_type())),
+                    row_id: event.id(),
+                    outbox_event_id: Uuid::from_bytes(event.event_id()),
+                });
             }
         };
 
@@ -98,7 +122,9 @@ impl History {
 
         // MySQL's scan is in order, and gives every row the id 0.
         entries.sort_by_key(|entry| entry.row_id);
-        Ok(entries)
+
+        let rows = Vec::from_iter(entries.iter().map(|entry| (entry.row_id, entry.outbox_event_id)));
+        Ok(in_due_order(entries, &self.link.due_times(&rows).await?))
     }
 
     /// Takes some entries from the front, and returns their events. Those that retention has removed are left out.
@@ -129,10 +155,10 @@ impl History {
     }
 
     /// The events of `main` that were written while a declaration asked for them, and that have never arrived.
-    pub(crate) async fn owed(&self, consumer: &StoredConsumer, roster: &Roster) -> Result<Vec<Entry>, SourceError> {
+    pub(crate) async fn owed(&self, consumer: &StoredConsumer, roster: &Roster) -> Result<Owed, SourceError> {
         let declared_at = consumer.declarations.iter().map(|declaration| declaration.first_at).min();
         let Some(declared_at) = declared_at.filter(|_| consumer.gets(MAIN_STREAM) && keeps_ids(consumer)) else {
-            return Ok(Vec::new());
+            return Ok(Owed::default());
         };
 
         // Ids from before `retained_from` or the horizon may have expired, so their absence from the inbox proves nothing.
@@ -153,22 +179,64 @@ impl History {
 
         // A consumer that has received anything was served from its start, so the margin has nothing for it.
         let owed_from = if receipts.is_empty() { since } else { declared_at };
-        entries.retain(|entry| entry.written_at >= owed_from && !receipts.contains_key(&entry.id));
-        Ok(entries)
+        let is_missing = |entry: &Entry| entry.written_at >= owed_from && !receipts.contains_key(&entry.id);
+
+        // The missing events go to the end of the queue, and so also follow the queued ones.
+        let has_come = |entry: &Entry| receipts.get(&entry.id).is_some_and(|receipt| *receipt != Receipt::Ignored);
+        let compared = entries.iter().filter(|entry| entry.is_listed && (is_missing(entry) || has_come(entry)));
+        let late = count_late(compared.map(|entry| (entry.key, has_come(entry))));
+
+        entries.retain(is_missing);
+        Ok(Owed { events: entries.iter().filter(|entry| entry.is_listed).count(), late, entries })
     }
 
-    /// Adds what [`History::owed`] finds to the end of the consumer's queue, and returns the number of events.
-    pub(crate) async fn catch_up(&self, consumer: &StoredConsumer, roster: &Roster) -> Result<usize, SourceError> {
+    /// Adds what [`History::owed`] finds to the end of the consumer's queue, and returns it.
+    pub(crate) async fn catch_up(&self, consumer: &StoredConsumer, roster: &Roster) -> Result<Owed, SourceError> {
         let owed = self.owed(consumer, roster).await?;
         let target = Target::stored(&self.settings, consumer, MAIN_STREAM, roster)?;
 
-        let mut rest = &owed[..];
+        let mut rest = &owed.entries[..];
         while !rest.is_empty() {
             let page = self.next_page(&mut rest, &target).await?;
             store(&self.link, &target, &page).await?;
         }
-        Ok(owed.len())
+        Ok(owed)
     }
+}
+
+/// Moves each delayed event behind the events of its aggregate that were written before it was due, as the relay did.
+fn in_due_order(entries: Vec<Entry>, due_times: &HashMap<Uuid, i64>) -> Vec<Entry> {
+    if due_times.is_empty() {
+        return entries;
+    }
+
+    // A time of writing is not the time of the commit, so it must not move an event ahead of an earlier one.
+    let mut latest = HashMap::new();
+    let mut timed = Vec::new();
+    for entry in entries {
+        let time = latest.entry(entry.key).or_insert(entry.written_at);
+        *time = entry.written_at.max(*time);
+        timed.push((due_times.get(&entry.outbox_event_id).map_or(*time, |due| *due.max(time)), entry));
+    }
+
+    timed.sort_by_key(|(time, _)| *time);
+    timed.into_iter().map(|(_, entry)| entry).collect()
+}
+
+/// How many events would come after a newer one of their aggregate. Each item has an event's aggregate, and whether the
+/// event has already come. The items are in the events' right order.
+pub(crate) fn count_late<K: Eq + Hash>(events: impl DoubleEndedIterator<Item = (K, bool)>) -> usize {
+    let mut overtaken = HashSet::new();
+    let mut late = 0;
+
+    for (aggregate, has_come) in events.rev() {
+        if has_come {
+            overtaken.insert(aggregate);
+        } else {
+            late += usize::from(overtaken.contains(&aggregate));
+        }
+    }
+    late
 }
 
 /// Adds past events to a consumer's queue, whatever its size.

@@ -22,7 +22,7 @@ mod targets;
 
 pub(crate) use handover::take_back;
 pub(crate) use health::ReceiverProblem;
-pub(crate) use history::{Entry, History, keeps_ids, store as store_history};
+pub(crate) use history::{Entry, History, count_late, keeps_ids, store as store_history};
 pub(crate) use queues::{LIFETIME, Queues, TENANT_LIFETIME};
 pub(crate) use receiver::Receiver;
 pub(crate) use sink::QueueSink;

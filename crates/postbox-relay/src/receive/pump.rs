@@ -349,6 +349,6 @@ pub(super) async fn with_broker_timeout<T>(call: impl Future<Output = Result<T, 
 fn dead_reason(event: &QueueEvent) -> Option<&str> {
     match &event.fate {
         Fate::Dead(reason) | Fate::Undecodable(reason) | Fate::Skipped(reason) => Some(reason),
-        Fate::Apply | Fate::Ignore | Fate::SetAside(_) => None,
+        Fate::Apply | Fate::Keep | Fate::Ignore | Fate::SetAside(_) => None,
     }
 }

@@ -31,8 +31,8 @@ pub(crate) const TENANT_LIFETIME: Duration = Duration::from_secs(600);
 /// A declaration that is not withdrawn expires, so this must not hold up a shutdown.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A consumer that nothing has declared for this many lifetimes is reported as abandoned. A restart takes less.
-const ABANDONED_LIFETIMES: u32 = 4;
+/// The log names a consumer whose processes have been stopped for this many microseconds. A restart takes less.
+const STOPPED_US_MIN: i64 = 120 * 1_000_000;
 
 const OLD_QUEUE: &str = "the queue is too old to store declarations, so a deploy that adds a consumer or a type can lose \
     events; hint: run `postbox migrate queue`, on which older relays keep running";
@@ -230,16 +230,19 @@ impl Queues {
             if let Some(new_name) = consumer.renamed_to.as_ref().filter(|_| is_own || consumer.has_live_worker) {
                 self.warn_once(advice::renamed(name, new_name).to_string());
             }
-            // The time counts from the end of the last declaration's own lifetime, so it needs no allowance for
-            // `TENANT_LIFETIME`.
-            if advice::undeclared_for(consumer, roster.now).is_some_and(|time| time > ABANDONED_LIFETIMES * LIFETIME) {
-                self.warn_once(advice::abandoned(name).to_string());
+
+            let is_restarting = consumer.declarations.iter().any(|it| it.live_until > roster.now - STOPPED_US_MIN);
+            if consumer.is_stopped() && !is_restarting {
+                self.warn_once(advice::stopped(name).to_string());
+            }
+            if let Some(advice) = advice::dropped_topics(consumer) {
+                self.warn_once(advice.to_string());
             }
 
-            // `listed_types` are the event types that the consumer wants. For each new list, `passed_over` counts the
+            // For each new list, `passed_over` counts the
             // events of those types that it ignored earlier. A retired consumer was removed, renamed or unsubscribed,
             // and wants none.
-            let has_new_types = self.state().warned.insert(format!("{name}: {:?}", consumer.listed_types));
+            let has_new_types = self.state().warned.insert(format!("{name}: {:?}", consumer.event_types()));
             if has_new_types && !consumer.is_retired() {
                 let count =
                     |session: Arc<Session>| async move { session.link.passed_over(consumer, self.retention).await };

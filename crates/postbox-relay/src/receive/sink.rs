@@ -1,4 +1,5 @@
-//! Delivers a stream straight into consumers' queues, for `sink = "queue"` and for a stream without a sink.
+//! Delivers a stream straight into consumers' queues, for `sink = "queue"` and for a stream without a sink. A stream
+//! with `sink = "stdout"` does the same before it prints.
 //!
 //! The consumers are those that the stream's database lists, and those that the file has in other databases. The statement
 //! that stores a batch also tests that the list is unchanged. So a consumer gets every event that commits after its
@@ -50,6 +51,8 @@ struct Shared {
     stream: String,
     /// If false, the sink stores nothing. It only makes events wait once there are consumers, instead of using the fallback.
     fills_queues: bool,
+    /// Whether the fallback takes every event, also one that consumers get.
+    prints_all: bool,
     databases: Vec<Arc<Queues>>,
     handover: Option<Handover>,
     /// Takes the events in a database that has never had a consumer. Without it, they wait.
@@ -75,7 +78,8 @@ impl QueueSink {
         route: Route,
         fallback: Option<Arc<dyn Connector>>,
     ) -> Result<QueueSink, Failure> {
-        let configured = Vec::from_iter(settings.consumers_fed_by(stream));
+        let prints_all = settings.prints_beside_subscribers(stream);
+        let configured = Vec::from_iter(settings.consumers_fed_by(stream).filter(|_| !prints_all));
         // This is the queue in the stream's own database. Consumers can subscribe there without a file, but only to `main`.
         let beside = settings.queue_beside(stream);
         if configured.is_empty() && (stream != MAIN_STREAM || beside.is_none()) {
@@ -96,7 +100,8 @@ impl QueueSink {
         let settings = Arc::new(settings.clone());
         Ok(QueueSink(Arc::new(Shared {
             stream: stream.into(),
-            fills_queues: settings.fills_queues(stream),
+            fills_queues: settings.fills_queues(stream) || prints_all,
+            prints_all,
             // `needs_no_file` means that a relay without a configuration file would serve the same consumers. The stream's
             // own database then has a queue, which comes first in `databases`.
             handover: settings.needs_no_file(stream).then(|| Handover::new(&settings, &databases[0], route)),
@@ -134,7 +139,7 @@ impl QueueSink {
                     handover.maintain().await;
                 }
 
-                if !counters.membership().leading {
+                if !counters.membership().leading || self.0.only_prints() {
                     join_all(databases.iter().map(|queues| queues.disconnect())).await;
                 }
                 tokio::time::sleep(RENEWAL_INTERVAL).await;
@@ -153,6 +158,11 @@ impl QueueSink {
 }
 
 impl Shared {
+    /// Whether the stream prints on purpose, and its database has no queue that it could fill.
+    fn only_prints(&self) -> bool {
+        self.prints_all && self.databases[0].last_roster().is_none_or(|roster| !roster.has_queue())
+    }
+
     /// `None` if a list of consumers has changed. Each queue drops duplicates, so the whole batch can be sent again.
     async fn try_send(&self, batch: &[Message]) -> Result<Option<Outcomes>, SendError> {
         if let Some(handover) = &self.handover {
@@ -161,7 +171,13 @@ impl Shared {
 
         let mut deliveries = self.deliveries().await.map_err(unavailable)?;
         let has_consumers = deliveries.iter().any(|delivery| !delivery.batches.is_empty());
-        let outcomes = distribute(batch, &mut deliveries);
+        let outcomes = if self.prints_all {
+            // An event needs no consumer here. A queue would take a dead letter for its event.
+            let events = batch.iter().filter(|message| has_consumers && message.headers.get("dead-attempts").is_none());
+            events.map(|message| add(message, &mut deliveries, true)).collect()
+        } else {
+            distribute(batch, &mut deliveries)
+        };
 
         // Even an empty delivery confirms its roster, because a consumer may have been added since it was read.
         for delivery in &deliveries {
@@ -170,10 +186,10 @@ impl Shared {
             }
         }
 
-        if has_consumers {
+        if has_consumers && !self.prints_all {
             return Ok(Some(outcomes));
         }
-        match self.fallback.as_ref().filter(|_| !self.has_seen_consumers.load(Relaxed)) {
+        match self.fallback.as_ref().filter(|_| self.prints_all || !self.has_seen_consumers.load(Relaxed)) {
             Some(fallback) => Ok(Some(fallback.dyn_send(batch).await)),
             None if self.fills_queues => Err(SendError::new(SendErrorKind::Unavailable, NO_SUBSCRIBER)),
             None => Err(SendError::new(SendErrorKind::Unavailable, NEEDS_SINK)),
@@ -185,10 +201,13 @@ impl Shared {
         let mut deliveries = Vec::new();
 
         for queues in &self.databases {
-            // A relay whose file has all its consumers in other databases needs no privileges on this queue.
-            let is_optional = queues.own.is_empty() && self.databases.len() > 1;
+            // A relay whose file has all its consumers in other databases, or that prints, needs no privileges on this queue.
+            let is_optional = queues.own.is_empty() && self.databases.len() > 1 || self.prints_all;
             let roster = if is_optional { queues.roster_if_readable().await? } else { Some(queues.roster().await?) };
-            let Some(roster) = roster else { continue };
+            let Some(roster) = roster.filter(|_| !self.only_prints()) else {
+                queues.disconnect().await;
+                continue;
+            };
 
             let mut consumers = roster.consumers.iter();
             // A consumer that has unsubscribed counts too, although it gets no events.
@@ -248,7 +267,7 @@ fn distribute(batch: &[Message], deliveries: &mut [Delivery<'_>]) -> Outcomes {
             return Err(SendError::new(SendErrorKind::Behind, "an earlier event of the aggregate failed"));
         }
 
-        let outcome = add(message, deliveries);
+        let outcome = add(message, deliveries, false);
         if outcome.is_err() {
             failed_keys.insert(key);
         }
@@ -257,8 +276,9 @@ fn distribute(batch: &[Message], deliveries: &mut [Delivery<'_>]) -> Outcomes {
     batch.iter().map(admit).collect()
 }
 
-/// A message that any consumer cannot decode is dead in the stream, whose retry decodes it again.
-fn add(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendError> {
+/// A message that any consumer cannot decode is dead in the stream, whose retry decodes it again. If it `is_printed`, it
+/// is dead in that consumer's queue instead.
+fn add(message: &Message, deliveries: &mut [Delivery<'_>], is_printed: bool) -> Result<(), SendError> {
     if is_heartbeat(message.event.aggregate_type(), message.event.event_type()) {
         return Ok(());
     }
@@ -267,7 +287,7 @@ fn add(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendErr
     let mut decoded = Vec::new();
     for (target, events) in batches.filter(|(target, _)| target.wants(message)) {
         match target.decode(message) {
-            QueueEvent { fate: Fate::Undecodable(error), .. } => {
+            QueueEvent { fate: Fate::Undecodable(error), .. } if !is_printed => {
                 return Err(SendError::new(SendErrorKind::Rejected, error));
             }
             event => decoded.push((events, event)),

@@ -5,17 +5,12 @@
 //! stream to the consumer. `gets` also considers a rename, and a subscription to `main`, which takes precedence. An inherited
 //! consumer was stored by an earlier release, and has not been declared since.
 
-use super::advice::undeclared_for;
 use super::decode::{self, Rules};
 use crate::config::{Provenance, ReceiveSettings, Settings};
 use postbox_engine::internal::with_tenant;
 use postbox_engine::{Headers, Message, Route, SourceError, SourceErrorKind};
 use postbox_sinks::internal::receive::{Fetched, Incoming};
-use postbox_sources::internal::queue::{Policy, QueueEvent, Recognition, Roster, StoredConsumer};
-use std::time::Duration;
-
-/// For this long after its last declaration, a consumer's queue has no limit, and so cannot pause the others.
-const UNDECLARED_GRACE_PERIOD: Duration = Duration::from_secs(7 * 86_400);
+use postbox_sources::internal::queue::{Additions, Policy, QueueEvent, Recognition, Roster, StoredConsumer};
 
 /// Usually enough for the three headers that `fetched` adds, so that the buffer need not grow.
 const IDENTITY_HEADERS_BYTES: usize = 128;
@@ -38,6 +33,8 @@ impl Target {
         let mut policy = Policy { guard: roster.guard.clone(), ..settings.policy() };
         if roster.has_declarations() {
             policy.event_types = roster.get(name).and_then(StoredConsumer::event_types);
+            policy.unlisted = roster.get(name).map(StoredConsumer::unlisted).unwrap_or_default();
+            policy.additions = roster.get(name).map(Additions::of).unwrap_or_default();
             // Only a queue without declarations needs the inlet to register the consumer.
             policy.must_register = false;
         }
@@ -52,7 +49,8 @@ impl Target {
         roster: &Roster,
     ) -> Result<Target, SourceError> {
         let mut settings = ReceiveSettings::stored(consumer, stream)?;
-        if undeclared_for(consumer, roster.now).is_some_and(|time| time < UNDECLARED_GRACE_PERIOD) {
+        // A consumer that may be gone for good must not pause the others, or a stream that prints.
+        if consumer.is_stopped() || own.prints_beside_subscribers(stream) {
             settings.events_max = u64::MAX;
         }
 
@@ -115,6 +113,10 @@ pub(crate) fn targets(
         }
     }
 
+    if settings.prints_beside_subscribers(stream) {
+        return Ok(targets);
+    }
+
     // The file's consumers are served even if the roster did not yield them, for example in another database.
     for (name, section) in settings.consumers_fed_by(stream) {
         let is_in_file = section.provenance == Provenance::File && section.source.as_deref() == source;
@@ -129,6 +131,11 @@ pub(crate) fn targets(
 fn is_served(settings: &Settings, stream: &str, consumer: &StoredConsumer, roster: &Roster) -> bool {
     let section = &settings.stream[stream];
     let own = settings.receive.get(&consumer.name).filter(|own| own.source == section.source);
+
+    // A direct delivery could overtake the events that wait in a consumer's broker.
+    if settings.prints_beside_subscribers(stream) {
+        return consumer.gets(stream) && consumer.configuration().is_none_or(|options| options.is_fed_by(stream));
+    }
 
     // Only another configuration overrides this one's choice. A subscription may merely have registered the consumer.
     if own.is_some_and(|own| own.provenance == Provenance::File) {

@@ -13,10 +13,10 @@ use super::membership::Membership;
 use super::operations::describe;
 use crate::config::{MAIN_STREAM, Provenance};
 use crate::receive::advice::shell_quote;
-use crate::receive::{Entry, History, Target, keeps_ids, store_history};
+use crate::receive::{Entry, History, Target, count_late, keeps_ids, store_history};
 use postbox_sources::acts::{Moment, Selection};
 use postbox_sources::admin::Filter;
-use postbox_sources::internal::queue::{Declaration, DeclarerKind, Options, Receipt, StoredConsumer};
+use postbox_sources::internal::queue::{Additions, Declaration, DeclarerKind, Options, Receipt, StoredConsumer};
 use std::collections::HashSet;
 use std::time::{Duration, Instant};
 use uuid::Uuid;
@@ -27,7 +27,7 @@ const STREAM_POLL: Duration = Duration::from_millis(200);
 pub(crate) struct BackfillRequest {
     pub(crate) consumer: String,
     /// Declares the consumer first.
-    pub(crate) declaration: Option<Options>,
+    pub(crate) declaration: Option<Vec<Options>>,
     /// The events to backfill. The selection's states are ignored.
     pub(crate) selection: Selection,
     /// Includes the events whose ids may have expired from the inbox.
@@ -60,10 +60,6 @@ impl BackfillPlan {
                 shell_quote(consumer)
             )
         })
-    }
-
-    pub(crate) fn lateness(&self, consumer: &str) -> String {
-        format!("{} events come after newer events of their aggregates, which {consumer} has applied", self.late)
     }
 }
 
@@ -122,7 +118,7 @@ impl Membership<'_> {
             None => self.existing(name)?.clone(),
         };
         let declare = |options| Declaration::new(DeclarerKind::Sql, options, self.roster.now);
-        consumer.declarations.extend(request.declaration.clone().map(declare));
+        consumer.declarations.extend(request.declaration.iter().flatten().cloned().map(declare));
 
         if consumer.is_retired() {
             return Err(Error::invalid(
@@ -163,6 +159,7 @@ impl Membership<'_> {
             None => Target::stored(settings, &consumer, stream, &self.roster)?,
         };
         target.policy.event_types = consumer.event_types();
+        target.policy.additions = Additions::of(&consumer);
         Ok((stream.into(), target))
     }
 
@@ -204,32 +201,39 @@ impl Membership<'_> {
         let since = request.selection.since.map(|since| Moment::At(since.micros(self.roster.now)));
         let selection = Selection { since, stream: None, ..request.selection.clone() };
         // The closure could filter further by topic and time, which a backfill does not need.
-        let entries = Box::pin(history.list(target, &selection, |_, _| true)).await?;
+        let mut entries = Box::pin(history.list(target, &selection, |_, _| true)).await?;
+        entries.retain(|entry| entry.is_listed);
+
         let receipts = self.link.receipts(name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
 
         let horizon = if request.allows_repeats { None } else { self.horizon(name, &entries).await? };
 
         let mut plan = BackfillPlan::default();
-        let mut overtaken_keys = HashSet::new();
-        // Newest first, so `overtaken_keys` has the aggregates with a newer applied event. An event without a receipt is
-        // one that the consumer has no record of.
-        for entry in entries.into_iter().rev() {
+        // An event without a receipt is one that the consumer has no record of.
+        for entry in &entries {
             match receipts.get(&entry.id) {
-                Some(Receipt::Applied) => {
-                    overtaken_keys.insert(entry.key);
-                }
-                Some(Receipt::Queued) => plan.ordered.push(entry),
+                Some(Receipt::Applied | Receipt::Queued) => {}
                 None if request.only_ignored => {}
-                None if horizon.is_some_and(|horizon| entry.written_at <= horizon) => plan.too_old += 1,
+                None if horizon.is_some_and(|horizon| entry.written_at.max(entry.wanted_since) <= horizon) => {
+                    plan.too_old += 1;
+                }
                 None | Some(Receipt::Ignored) => {
-                    plan.late += usize::from(overtaken_keys.contains(&entry.key));
                     plan.missing.insert(entry.id);
-                    plan.ordered.push(entry);
                 }
             }
         }
 
-        plan.ordered.reverse();
+        let is_missing = |entry: &Entry| plan.missing.contains(&entry.id);
+        let has = |entry: &Entry, receipt: Receipt| receipts.get(&entry.id) == Some(&receipt);
+
+        let compared = entries.iter().filter(|entry| is_missing(entry) || has(entry, Receipt::Applied));
+        plan.late = count_late(compared.map(|entry| (entry.key, !is_missing(entry))));
+
+        // An aggregate that lacks no event keeps the order that it has in the queue.
+        let changed =
+            HashSet::<u64>::from_iter(entries.iter().filter(|entry| is_missing(entry)).map(|entry| entry.key));
+        entries.retain(|entry| is_missing(entry) || has(entry, Receipt::Queued) && changed.contains(&entry.key));
+        plan.ordered = entries;
         Ok(plan)
     }
 

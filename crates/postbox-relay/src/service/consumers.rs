@@ -8,6 +8,7 @@ use super::sources::{Partial, Service};
 use crate::config::{Database, show_duration};
 use crate::failure::Failure;
 use crate::receive::Receiver;
+use crate::receive::advice::{flags, shell_quote};
 use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Finding;
@@ -17,6 +18,9 @@ use postbox_sources::internal::queue::{ConsumerStatus, Running, WorkerStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
+
+/// Keeps a hint short. The next one names the remaining types.
+const HINTED_TYPES_MAX: usize = 20;
 
 /// A configured consumer.
 pub(crate) struct Consumer<'a> {
@@ -61,6 +65,7 @@ impl Consumer<'_> {
             "running": work.map(|work| Vec::from_iter(work.running.iter().map(running_json))),
             "rate": work.map(|work| work.rate),
             "unhandled": work.map(|work| work.unhandled),
+            "aside": work.map(|work| work.aside.values().sum::<u64>()),
             "failures": work.map(|work| work.failures),
             "ignored": work.map(|work| work.ignored),
         })
@@ -72,13 +77,13 @@ impl Consumer<'_> {
             code: "copy",
             stops_all: true,
             message: "Workers get no events, because this database was restored or copied".into(),
-            hint: COPY_HINT,
+            hint: COPY_HINT.into(),
         });
         let absent = self.status.lacks_worker().then(|| WorkerProblem {
             code: "no_worker",
             stops_all: true,
             message: "Events are due, but no worker is alive".into(),
-            hint: "start a worker",
+            hint: "start a worker".into(),
         });
         let slow = self.status.slow_handler().map(|Running { event_id, duration, .. }| WorkerProblem {
             code: "slow_handler",
@@ -87,16 +92,27 @@ impl Consumer<'_> {
                 "Event {event_id} has been running for {}",
                 show_duration(Duration::from_secs(duration.as_secs()))
             ),
-            hint: "if its handler hangs, restart that worker and give it a timeout",
+            hint: "if its handler hangs, restart that worker and give it a timeout".into(),
         });
         let unhandled = self.status.work.as_ref().filter(|work| work.unhandled > 0).map(|work| WorkerProblem {
             code: "unhandled",
             stops_all: false,
             message: format!("Events that wait for a handler: {}", work.unhandled),
-            hint: "deploy a worker that handles their type and version; a type that nobody declares lapses after 5 minutes",
+            hint: "deploy a worker that handles their type and version; if none has their type, they step aside after 5 minutes".into(),
+        });
+        let aside = self.status.work.as_ref().filter(|work| !work.aside.is_empty()).map(|work| WorkerProblem {
+            code: "aside",
+            stops_all: false,
+            message: format!("Events that have stepped aside without a handler: {}", work.aside.values().sum::<u64>()),
+            hint: format!(
+                "they return when a worker with a handler starts; if that handler is gone for good, run `postbox consumers \
+                 remove {} {}`",
+                shell_quote(&self.status.consumer),
+                flags("--type", work.aside.keys().take(HINTED_TYPES_MAX))
+            ),
         });
 
-        [copy, absent, slow, unhandled].into_iter().flatten()
+        [copy, absent, slow, unhandled, aside].into_iter().flatten()
     }
 }
 
@@ -106,7 +122,7 @@ pub(crate) struct WorkerProblem {
     /// Whether no event is applied at all.
     pub(crate) stops_all: bool,
     pub(crate) message: String,
-    pub(crate) hint: &'static str,
+    pub(crate) hint: String,
 }
 
 fn seconds(duration: Duration) -> f64 {
@@ -219,7 +235,7 @@ fn check_consumer_progress(checked: &Consumer<'_>) -> Vec<Finding> {
     let of_workers = checked.worker_problems().map(|problem| Finding {
         ok: true,
         what: format!("warning: consumer {consumer}: {}", problem.message.to_lowercase()),
-        remedy: Some(problem.hint.into()),
+        remedy: Some(problem.hint),
     });
 
     stall.into_iter().chain(warnings).chain(of_workers).collect()

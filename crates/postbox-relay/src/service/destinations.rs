@@ -115,6 +115,17 @@ impl Service {
 
     /// The oldest destination keeps the stream. A new stream begins with the oldest event, and so needs no replay.
     fn conflict_hint(&self, database: Database<'_>, stream: &str, record: &Record, conflict: &Conflict) -> String {
+        // A relay that prints beside one that fills queues is usually a developer's, so the other one should not change.
+        let sending_to =
+            |sink: &str| conflict.reports.iter().find(|it| it.destination.starts_with(&format!("{sink},")));
+        if let (Some(printing), Some(_)) = (sending_to("stdout"), sending_to("queue")) {
+            return format!(
+                "stop {}, or give it a stream of its own; `postbox reconcile --consumer NAME` shows whether a consumer \
+                 lacks events",
+                printing.relay
+            );
+        }
+
         let others = Vec::from_iter(conflict.reports[1..].iter().map(|report| &*report.relay)).join(" and ");
         let rename = format!("rename [stream.{stream}] in the service of {others}");
         let catches_up = "without `begin`, the new stream first sends the events that the source still has";

@@ -1,4 +1,4 @@
-//! Lists, adds, renames and removes the consumers that a database stores, and takes a stream back from a broker.
+//! Lists, renames and removes the consumers that a database stores, and takes a stream back from a broker.
 //!
 //! The roster is the list of these consumers. To take a stream back is to deliver it directly to their queues again.
 //!
@@ -9,10 +9,11 @@ use super::error::{Error, ErrorKind};
 use super::roster::open;
 use super::sources::Service;
 use crate::config::{Database, MAIN_STREAM, Settings};
-use crate::receive::{keeps_ids, take_back};
+use crate::receive::{count_late, keeps_ids, take_back};
 use postbox_sources::admin::{Admin, Pause, PauseChange};
-use postbox_sources::internal::queue::{Link, Operation, Options, Roster, StoredConsumer};
+use postbox_sources::internal::queue::{Link, Operation, Options, Receipt, Roster, StoredConsumer};
 use std::sync::Arc;
+use std::time::Duration;
 
 /// Marks a pause that lasts only while a command runs, so that a repeated command can tell it from an operator's pause.
 const COMMAND_PAUSE_REASON: &str =
@@ -26,6 +27,14 @@ pub(crate) struct Membership<'a> {
     pub(crate) roster: Roster,
     who: String,
     why: Option<String>,
+}
+
+#[derive(Default)]
+pub(crate) struct TakeBackPlan {
+    /// What each consumer would get.
+    pub(crate) lines: Vec<String>,
+    /// For each consumer, how many of those events would come after newer ones.
+    pub(crate) late: Vec<(String, usize)>,
 }
 
 impl Service {
@@ -72,31 +81,18 @@ impl Membership<'_> {
     }
 
     /// Fails unless the database would accept the declaration.
-    pub(crate) async fn plan_add(&self, name: &str, options: &Options) -> Result<(), Error> {
-        if let Some(new_name) = self.roster.get(name).and_then(|consumer| consumer.renamed_to.as_ref()) {
-            let hint = "rename it back, or remove the old name first";
-            return Err(Error::invalid(format!("consumer {name} was renamed to {new_name}"), hint));
-        }
-        self.test_declaration(name, options).await
-    }
-
-    async fn test_declaration(&self, name: &str, options: &Options) -> Result<(), Error> {
+    pub(super) async fn test_declaration(&self, name: &str, options: &Options) -> Result<(), Error> {
         if self.service.settings.stream.contains_key(name) {
             return Err(Error::invalid(format!("{name} is the name of a stream"), "choose another for the consumer"));
         }
 
         // Without a record, the declaration is rolled back. An error on an open connection means that it was rejected.
-        match self.link.add(name, options, None).await {
+        match self.link.add(name, std::slice::from_ref(options), None).await {
             Err(error) if !self.link.is_closed() => {
                 Err(Error { kind: ErrorKind::Invalid, message: error.problem().into(), hint: None })
             }
             tested => Ok(tested?),
         }
-    }
-
-    pub(crate) async fn add(&self, name: &str, options: &Options) -> Result<(), Error> {
-        let selection = serde_json::json!(options).to_string();
-        Ok(self.link.add(name, options, Some(self.record("add", name, &selection, 0))).await?)
     }
 
     /// The number of queued events that would be deleted.
@@ -132,13 +128,39 @@ impl Membership<'_> {
         }
 
         // Each of the two has queued an event that the other has ignored.
-        if self.link.has_queued_more(old, new).await? && self.link.has_queued_more(new, old).await? {
+        let types = self.types_of_both(old, new);
+        let types = types.as_deref();
+        if self.link.has_queued_more(old, new, types).await? && self.link.has_queued_more(new, old, types).await? {
             let problem = format!("{old} and {new} have queued events of different types, whose order is unknown");
             return Err(Error::refused(problem, format!("repeat the command when the queue of {new} is empty")));
         }
 
         self.test_declaration(new, &Options::default()).await?;
         Ok(self.link.queued(old, u32::MAX).await?)
+    }
+
+    /// The types that either name lists. `None` means all.
+    fn types_of_both(&self, old: &str, new: &str) -> Option<Vec<String>> {
+        let consumers = [old, new].into_iter().filter_map(|name| self.existing(name).ok());
+        Some(consumers.map(StoredConsumer::event_types).collect::<Option<Vec<_>>>()?.concat())
+    }
+
+    /// How many queued events of one name would come after a newer one that the other name has applied.
+    pub(crate) async fn late_after_rename(&self, old: &str, new: &str) -> Result<usize, Error> {
+        if self.existing(old).is_err() || self.existing(new).is_err() {
+            return Ok(0);
+        }
+
+        let types = self.types_of_both(old, new);
+        let of_old = self.link.lane_events(old, types.as_deref()).await?;
+        let of_new = self.link.lane_events(new, types.as_deref()).await?;
+
+        let mut late = 0;
+        for (queued, other) in [(of_old, new), (of_new, old)] {
+            let receipts = self.link.receipts(other, &Vec::from_iter(queued.iter().map(|(_, id)| *id))).await?;
+            late += count_late(queued.iter().map(|(lane, id)| (lane, receipts.get(id) == Some(&Receipt::Applied))));
+        }
+        Ok(late)
     }
 
     /// The old name stays paused, because a relay of an earlier release may still fill its queue.
@@ -154,13 +176,17 @@ impl Membership<'_> {
             self.set_paused(new, true, reason).await?;
             self.pause(old).await?;
 
-            self.link.rename(old, self.record("rename", new, &format!("from {old}"), events)).await?;
+            let types = self.types_of_both(old, new);
+            self.link.rename(old, types.as_deref(), self.record("rename", new, &format!("from {old}"), events)).await?;
         }
+
+        // The review adds up the types of both names, before a worker can pass over an event.
+        Box::pin(self.link.declare(&[], Duration::ZERO)).await?;
         self.resume(new).await
     }
 
-    /// What each consumer would get. `None` if the stream already delivers to the stored consumers.
-    pub(crate) async fn plan_take_back(&self) -> Result<Option<Vec<String>>, Error> {
+    /// `None` if the stream already delivers to the stored consumers.
+    pub(crate) async fn plan_take_back(&self) -> Result<Option<TakeBackPlan>, Error> {
         // Only the database of the default `[source]` has no name.
         if self.database.name.is_some() || !self.service.settings.has_outbox_beside_queue() {
             let problem = format!("only the stream {MAIN_STREAM} of postbox's own outbox can be taken back");
@@ -174,7 +200,7 @@ impl Membership<'_> {
         }
 
         let history = self.service.history(MAIN_STREAM).await?;
-        let mut lines = Vec::new();
+        let mut plan = TakeBackPlan::default();
         for consumer in self.roster.consumers.iter().filter(|consumer| !consumer.is_retired()) {
             let effect = if !consumer.gets(MAIN_STREAM) {
                 "gets no events until it is declared".into()
@@ -182,11 +208,13 @@ impl Membership<'_> {
                 // The outbox cannot show what is missing: nothing says what the consumer wanted, or its inbox has other ids.
                 "may lack events that its broker still holds, so let its receiver finish first".into()
             } else {
-                format!("gets {} missing events from the outbox", history.owed(consumer, &self.roster).await?.len())
+                let owed = history.owed(consumer, &self.roster).await?;
+                plan.late.push((consumer.name.clone(), owed.late));
+                format!("gets {} missing events from the outbox", owed.events)
             };
-            lines.push(format!("consumer {} {effect}", consumer.name));
+            plan.lines.push(format!("consumer {} {effect}", consumer.name));
         }
-        Ok(Some(lines))
+        Ok(Some(plan))
     }
 
     pub(crate) async fn take_back(&self, report: impl Fn(&str)) -> Result<(), Error> {

@@ -9,6 +9,7 @@ use super::sources::Service;
 use crate::config::{Database, show_duration};
 use postbox_sources::acts::{Act, Counts, Done, INCLUDED_RETRY, Moment, Selection, Verb};
 use postbox_sources::admin::{Admin, ErrorMatch, Filter, Progress};
+use postbox_sources::internal::queue::REUSED_ID;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -130,8 +131,15 @@ impl Service {
         })
     }
 
-    /// What the operator should know about the consumers that a planned replay reaches.
+    /// What the operator should know about the consumers that a planned replay reaches, or the events that a retry leaves out.
     pub(crate) async fn notes_on(&self, plan: &OperationPlan<'_>) -> Vec<String> {
+        if let Some(count) = plan.unaffected.get(REUSED_ID) {
+            return vec![format!(
+                "events that are left out, because each came with the id of another event: {count}; hint: if one is no \
+                 repeat, retry it by the id that `postbox events list` shows"
+            )];
+        }
+
         let Act { verb, selection, to, .. } = &plan.act;
         if *verb != Verb::Replay || plan.total() == 0 {
             return Vec::new();

@@ -11,17 +11,13 @@ use super::check::destination_of;
 use super::error::Error;
 use super::roster::open;
 use super::sources::Service;
-use crate::config::{Database, MAIN_STREAM, Provenance, ReceiveSettings, topic_matches};
+use crate::config::{Database, MAIN_STREAM, Provenance, ReceiveSettings};
 use crate::receive::History;
-use crate::receive::advice::{self, Advice, shell_quote};
+use crate::receive::advice::{self, Advice};
 use postbox_engine::Route;
 use postbox_sources::admin::Finding;
-use postbox_sources::internal::queue::{DeclarerKind, Link, Roster, StoredConsumer};
+use postbox_sources::internal::queue::{Link, Roster, StoredConsumer, topic_matches};
 use std::collections::BTreeSet;
-use std::time::Duration;
-
-/// A worker in plain SQL sends no heartbeats, and a scheduled one runs only now and then.
-const WORKER_IDLE_MAX: Duration = Duration::from_secs(3_600);
 
 impl Service {
     /// Other checks report a database that cannot be read.
@@ -76,23 +72,13 @@ impl Service {
             let counts = link.passed_over(consumer, database.section.retention).await?;
             findings.extend(advice::ignored_events(consumer, &counts).map(Advice::warning));
             findings.extend(advice::set_aside(name, link.set_aside(name).await?).map(Advice::warning));
+            findings.extend(advice::dropped_topics(consumer).map(Advice::warning));
 
-            if !is_configured && !consumer.is_attended() && !self.may_have_worker(database, consumer).await? {
-                findings.push(advice::abandoned(name).warning());
+            if !is_configured && consumer.is_stopped() {
+                findings.push(advice::stopped(name).warning());
             }
         }
         Ok(findings)
-    }
-
-    /// Whether a consumer that no process has ever declared has applied an event lately.
-    async fn may_have_worker(&self, database: Database<'_>, consumer: &StoredConsumer) -> Result<bool, Error> {
-        if consumer.declarations.iter().any(|declaration| declaration.kind != DeclarerKind::Sql) {
-            return Ok(false);
-        }
-
-        let all = database.open_queue()?.including([consumer.name.clone()]).consumers().await?;
-        let own = all.iter().find(|status| status.consumer == consumer.name);
-        Ok(own.and_then(|status| status.last_applied).is_some_and(|age| age < WORKER_IDLE_MAX))
     }
 
     /// The consumer's settings from the file or the command line. Those that were loaded from the database do not count.
@@ -131,7 +117,7 @@ impl Service {
             // A consumer that was dropped in the move to a broker needs no events.
             let is_wanted = consumer.is_attended() || self.settings.fills_queues(MAIN_STREAM);
             // An event is owed if a declaration asked for it when it was written, and it has never arrived.
-            if is_wanted && !history.owed(consumer, roster).await?.is_empty() {
+            if is_wanted && history.owed(consumer, roster).await?.events > 0 {
                 findings.push(advice::bypassed(&consumer.name).failure());
             }
         }
@@ -146,7 +132,8 @@ impl Service {
         for consumer in &roster.consumers {
             let name = &consumer.name;
             // An inherited consumer was stored by an earlier release, and nobody has declared it since.
-            let is_listed = settings.fills_queues(MAIN_STREAM) && !consumer.is_inherited();
+            let is_listed = settings.fills_queues(MAIN_STREAM) && !consumer.is_inherited()
+                || settings.prints_beside_subscribers(MAIN_STREAM);
 
             match self.configured(name) {
                 Some(section) if !section.is_fed_by_streams() => {
@@ -160,8 +147,7 @@ impl Service {
                         ),
                         hint: format!(
                             "add a table [receive.{name}]; if it has a receiver elsewhere, call postbox.unsubscribe \
-                             with its name; if it is gone, run `postbox consumers remove {}`",
-                            shell_quote(name)
+                             with its name; if it is gone for good, see `postbox consumers --help`"
                         ),
                     });
                 }
@@ -197,7 +183,10 @@ impl Service {
             let had_topic =
                 earlier.iter().any(|it| it.is_empty() || it.iter().any(|pattern| topic_matches(pattern, topic)));
             // A consumer that lists its event types does not miss a topic that has only other types.
-            let has_type = consumer.listed_types.as_ref().is_none_or(|types| types.contains(&sample.event_type));
+            let has_type = consumer
+                .listed_types
+                .as_ref()
+                .is_none_or(|types| types.is_empty() || types.contains(&sample.event_type));
             // The relay's heartbeat events have this aggregate type.
             let is_internal = sample.aggregate_type == "postbox";
             if had_topic && has_type && !section.may_receive(topic) && !is_internal {

@@ -1,6 +1,7 @@
 //! Implements [`Admin`] for the queue, so that event commands and the dashboard treat a consumer like a stream. An event's
 //! time of writing is its time of arrival, and its time of publishing is when a worker applied it.
 
+use super::resolve::state_sql;
 use super::{Queue, version};
 use crate::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
 use crate::admin::erasure::{Erased, Erasure};
@@ -234,7 +235,7 @@ impl Admin for Queue {
         super::resolve::require_supported(act)?;
         let selected = self.selected(&act.selection, filter).await?;
 
-        let count_states = format!("SELECT state, count(*) FROM {selected} GROUP BY state");
+        let count_states = format!("SELECT {}, count(*) FROM {selected} GROUP BY 1", state_sql(act, filter));
         let rows = self.query("count the events", count_states).await?;
         Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
     }
@@ -242,15 +243,16 @@ impl Admin for Queue {
     async fn count_overtaken(&self, act: &Act, filter: &Filter) -> Result<Option<u64>, SourceError> {
         let schema = &self.schema;
         let selected = self.selected(&act.selection, filter).await?;
+        let state = state_sql(act, filter);
         let states = self.dialect.literals(act.states());
 
         // A dead event that does not block its aggregate is stored as `skipped`. The queue keeps no applied events, so
         // every event that has left its lane counts.
         let count_overtaken = format!(
             "SELECT count(*)
-             FROM (SELECT consumer, lane, id FROM {selected} AND state IN {states}) retried
+             FROM (SELECT consumer, lane, id FROM {selected} AND {state} IN {states}) retried
              JOIN {schema}.queue e USING (consumer, lane, id)
-             WHERE e.state IN ('skipped', 'discarded')"
+             WHERE e.state IN ('skipped', 'discarded', 'aside')"
         );
         let rows = self.query("count the overtaken events", count_overtaken).await?;
         Ok(Some(rows[0].int(0).unsigned_abs()))

@@ -126,6 +126,11 @@ impl Queue {
             warnings
                 .push(warning("warning: in this version of the queue, workers do not wait in a copy of the database"));
         }
+        if installed < self.unhandled_version() {
+            warnings.push(warning(
+                "warning: in this version of the queue, an event whose handler was removed holds up its aggregate",
+            ));
+        }
         Ok(warnings)
     }
 

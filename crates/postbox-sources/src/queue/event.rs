@@ -35,6 +35,8 @@ pub struct QueueEvent {
 pub enum Fate {
     #[default]
     Apply,
+    /// It is queued although the consumer does not list its type. A worker decides whether to apply it.
+    Keep,
     /// The message is not queued. Only the inbox, which drops duplicates, records its id.
     Ignore,
     /// It keeps its place in its aggregate, but is dead for this reason.
@@ -103,7 +105,7 @@ impl QueueEvent {
             Fate::SetAside(error) => ("discarded", Some(error)),
             _ if policy.requires_sequence && !is_numbered => ("skipped", Some(UNNUMBERED)),
             Fate::Apply if policy.requires_sequence => ("early", None),
-            Fate::Apply => ("new", None),
+            Fate::Apply | Fate::Keep => ("new", None),
             Fate::Dead(error) | Fate::Skipped(error) if policy.requires_sequence => ("early", Some(error)),
             Fate::Dead(error) if policy.dead_blocks => ("dead", Some(error)),
             Fate::Dead(error) | Fate::Skipped(error) => ("skipped", Some(error)),

@@ -4,13 +4,14 @@
 use super::lanes::KAFKA;
 use super::postgres::Bulk;
 use super::topics::CheckpointSql;
-use super::{Checkpoint, Link, Policy, Queue, QueueEvent, screening};
+use super::{Checkpoint, Link, Policy, Queue, QueueEvent, Unlisted, screening};
 use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
-use std::collections::HashSet;
-use std::sync::Arc;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use tokio::sync::OnceCell;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 /// A larger batch takes several transactions, and a larger event one of its own.
@@ -28,6 +29,8 @@ pub struct Inlet {
     looks_up_lanes: AtomicBool,
     /// Tells this database from a restored or promoted copy. The module `topics` reads it on first use.
     pub(super) identity: OnceCell<String>,
+    /// When the first event of each type arrived that the consumer does not list.
+    pub(super) unlisted_types: Mutex<HashMap<String, Instant>>,
     pub(super) consumer: String,
     pub policy: Policy,
 }
@@ -67,6 +70,7 @@ impl Inlet {
             version: 0.into(),
             looks_up_lanes: false.into(),
             identity: OnceCell::new(),
+            unlisted_types: Mutex::default(),
             consumer: consumer.into(),
             policy: policy.clone(),
         };
@@ -114,6 +118,7 @@ impl Inlet {
         events: &[QueueEvent],
     ) -> Result<bool, SourceError> {
         let guard = self.policy.guard.as_deref().unwrap_or("TRUE");
+        let events = &*self.keep_unlisted(events);
 
         // With sequence order, and before the queue's third version, all of postbox's messages get their lanes alike.
         let has_own_events = events.iter().any(|event| event.is_from_postbox);
@@ -207,16 +212,19 @@ impl Inlet {
         Box::pin(bulk.store(self, part)).await
     }
 
-    /// The number of events in the queue, counted up to `limit`.
+    /// The number of events that count towards the queue's limit, up to `limit`.
     pub async fn size(&self, limit: u64) -> Result<u64, SourceError> {
         let schema = &self.queue.schema;
         let name = self.name();
+        let listed = self.policy.event_types.as_ref().filter(|_| self.policy.unlisted != Unlisted::Ignore);
+        let is_listed = self.queue.has_type_sql("event_type", listed.map(Vec::as_slice));
+
         let count_events = format!(
             "SELECT count(*)
              FROM (
                SELECT 1 AS one
                FROM {schema}.queue
-               WHERE consumer = {name} AND state <> 'discarded'
+               WHERE consumer = {name} AND state NOT IN ('discarded', 'aside') AND {is_listed}
                LIMIT {limit}
              ) counted"
         );

@@ -1,11 +1,12 @@
 //! The changes that `postbox consumers` makes: adding, renaming and removing a consumer, and putting its history first.
 
-use super::{Link, Operation, Options, QueueEvent, Recognition};
+use super::{Link, Operation, Options, QueueEvent, Recognition, StoredConsumer};
 use crate::db::sql::{Dialect, join};
 use crate::error::refused;
 use postbox_engine::SourceError;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use uuid::Uuid;
 
 const ACTION: &str = "change the consumer";
 /// How long a change waits for running handlers.
@@ -16,20 +17,78 @@ const RESERVED_IDS: i64 = 1 << 36;
 pub(super) const IN_LANE: &str = "state IN ('new', 'suspect', 'dead')";
 
 impl Link {
-    /// Calls `declare_consumer`. Without a record, it only tests whether the database accepts the declaration.
-    pub async fn add(&self, name: &str, options: &Options, record: Option<Operation<'_>>) -> Result<(), SourceError> {
+    /// Calls `declare_consumer` with each of `declarations`. Without a record, it only tests whether the database accepts them.
+    pub async fn add(
+        &self,
+        name: &str,
+        declarations: &[Options],
+        record: Option<Operation<'_>>,
+    ) -> Result<(), SourceError> {
+        let calls = join(declarations.iter().map(|options| self.call_with_sql("declare_consumer", name, options)), ";");
+        let end = record.map_or("ROLLBACK".into(), |record| self.queue.record_sql(record) + "; COMMIT");
+
+        self.query("declare the consumer", format!("BEGIN; {calls}; {end}")).await.map(drop)
+    }
+
+    /// Calls `set_consumer`, and gives its record the operator and the reason. Fails if the consumer has changed since it
+    /// was read, because a type that was added meanwhile would be removed.
+    pub async fn set(
+        &self,
+        consumer: &StoredConsumer,
+        lists: &Options,
+        record: Operation<'_>,
+    ) -> Result<(), SourceError> {
         let queue = &self.queue;
-        let declare = format!(
+        let schema = &queue.schema;
+        let name = queue.dialect.literal(&consumer.name);
+
+        let lock_consumer = format!(
             "BEGIN;
-             {call} {schema}.declare_consumer({name}, {options});
-             {end}",
-            call = queue.call_sql(),
-            schema = queue.schema,
-            name = queue.dialect.literal(name),
-            options = queue.dialect.literal(&serde_json::json!(options).to_string()),
-            end = record.map_or("ROLLBACK".into(), |record| queue.record_sql(record) + "; COMMIT"),
+             {lock_receiver};
+             SELECT revision
+             FROM {schema}.queue_consumer
+             WHERE consumer = {name}
+             FOR UPDATE",
+            lock_receiver = queue.lock_receiver_sql(&name),
         );
-        self.query("declare the consumer", declare).await.map(drop)
+        if self.query(ACTION, lock_consumer).await?.last().is_none_or(|row| row.int(0) != consumer.revision) {
+            return Err(refused("the consumer has just changed; hint: repeat the command"));
+        }
+
+        let set_lists = format!(
+            "{call};
+             UPDATE {schema}.queue_operation
+             SET who = {who}, why = {why}, selection = {selection}
+             WHERE id = {last_id};
+             COMMIT",
+            call = self.call_with_sql("set_consumer", &consumer.name, lists),
+            who = queue.dialect.literal(record.who),
+            why = queue.dialect.optional(record.why),
+            selection = queue.dialect.literal(record.selection),
+            last_id = if queue.dialect == Dialect::Postgres { "lastval()" } else { "last_insert_id()" },
+        );
+        self.query(ACTION, set_lists).await.map(drop)
+    }
+
+    fn call_with_sql(&self, routine: &str, name: &str, options: &Options) -> String {
+        let queue = &self.queue;
+        let arguments = queue.dialect.literals([name, &serde_json::json!(options).to_string()]);
+        format!("{} {}.{routine}{arguments}", queue.call_sql(), queue.schema)
+    }
+
+    /// The number of unapplied events that the consumer wants now, and would give up with only these types.
+    pub async fn queued_beyond(&self, consumer: &StoredConsumer, types: &[String]) -> Result<u64, SourceError> {
+        let queue = &self.queue;
+        let count_events = format!(
+            "SELECT count(*)
+             FROM {schema}.queue
+             WHERE {own_rows} AND state <> 'discarded' AND {is_wanted} AND NOT {is_kept}",
+            schema = queue.schema,
+            own_rows = queue.consumers_sql(Some(&consumer.name)),
+            is_wanted = queue.has_type_sql("event_type", consumer.event_types().as_deref()),
+            is_kept = queue.has_type_sql("event_type", Some(types)),
+        );
+        Ok(self.query("count the queue", count_events).await?[0].int(0).unsigned_abs())
     }
 
     /// Makes sure that the consumer exists, so that it can be paused before it gets its first event.
@@ -77,16 +136,17 @@ impl Link {
         let mut statements = vec![unsubscribe, mark_ignored];
         let tables = ["queue", "queue_lane", "queue_declaration"].into_iter().chain(self.pieces_table());
         statements.extend(tables.map(|table| format!("DELETE FROM {schema}.{table} WHERE {own_rows}")));
+        statements.extend(self.relist_unhandled_sql(&name).await?);
         statements.push(queue.record_sql(record));
 
         self.exclusively(&[consumer], "TRUE", statements).await
     }
 
     /// Moves all that `old` has to the record's consumer. Both must be paused. If the new name already has events, each
-    /// event stays once, and not at all if either name has applied it.
-    pub async fn rename(&self, old: &str, record: Operation<'_>) -> Result<(), SourceError> {
+    /// event stays once, and not at all if either name has applied it. `types` are those that either name wants.
+    pub async fn rename(&self, old: &str, types: Option<&[String]>, record: Operation<'_>) -> Result<(), SourceError> {
         let consumers = [old, record.consumer];
-        let has_wider_new = self.has_queued_more(record.consumer, old).await?;
+        let has_wider_new = self.has_queued_more(record.consumer, old, types).await?;
         let [old, new] = consumers.map(|name| self.queue.dialect.literal(name));
 
         let statements = [
@@ -94,6 +154,8 @@ impl Link {
             self.copy_inbox_sql(&old, &new, self.has_horizons().await?),
             self.move_state_sql(&old, &new),
             self.rebuild_lanes_sql(&format!("consumer IN ({old}, {new})")),
+            self.relist_unhandled_sql(&old).await?,
+            self.relist_unhandled_sql(&new).await?,
             // The old name keeps its inbox. If it comes back, it must not take these events for applied.
             ["queue", "queue_ignored"]
                 .map(|table| self.mark_ignored_sql(&old, &format!("{table} WHERE consumer = {new}")))
@@ -103,17 +165,62 @@ impl Link {
         self.exclusively(&consumers, "TRUE", statements.concat()).await
     }
 
-    /// Whether a consumer has queued an event that `other` has ignored.
-    pub async fn has_queued_more(&self, consumer: &str, other: &str) -> Result<bool, SourceError> {
+    /// Makes `queue_unhandled` agree with the events of the consumer `name`, a literal, after they have moved.
+    async fn relist_unhandled_sql(&self, name: &str) -> Result<Vec<String>, SourceError> {
+        let schema = &self.queue.schema;
+        if self.version().await? < self.queue.unhandled_version() {
+            return Ok(Vec::new());
+        }
+
+        Ok(vec![
+            format!("DELETE FROM {schema}.queue_unhandled WHERE consumer = {name}"),
+            format!("{} {schema}.queue_find_aside({name})", self.queue.call_sql()),
+        ])
+    }
+
+    /// The events of these types in a consumer's lanes, in their order: each one's lane and id.
+    pub async fn lane_events(
+        &self,
+        consumer: &str,
+        types: Option<&[String]>,
+    ) -> Result<Vec<(Uuid, Uuid)>, SourceError> {
+        let queue = &self.queue;
+        let name = queue.dialect.literal(consumer);
+
+        // An applied event stays in the table until its lease is closed.
+        self.transaction(ACTION, vec![queue.lock_receiver_sql(&name), queue.sweep_sql(&name)]).await?;
+
+        let list_events = format!(
+            "SELECT {lane}, {event_id}
+             FROM {schema}.queue
+             WHERE consumer = {name} AND {IN_LANE} AND {has_type}
+             ORDER BY id",
+            lane = queue.uuid_text_sql("lane"),
+            event_id = queue.uuid_text_sql("event_id"),
+            schema = queue.schema,
+            has_type = queue.has_type_sql("event_type", types),
+        );
+        let rows = self.query("compare the queues", list_events).await?;
+        Ok(rows.iter().filter_map(|row| Some((row.text(0).parse().ok()?, row.text(1).parse().ok()?))).collect())
+    }
+
+    /// Whether a consumer has queued an event of these types that `other` has ignored.
+    pub async fn has_queued_more(
+        &self,
+        consumer: &str,
+        other: &str,
+        types: Option<&[String]>,
+    ) -> Result<bool, SourceError> {
         let find_event = format!(
             "{hash_joins}SELECT 1
              FROM {schema}.queue_event e
              JOIN {schema}.queue_ignored g ON g.consumer = {other} AND g.event_id = e.event_id
-             WHERE e.consumer = {consumer} AND e.state NOT IN ('applied', 'discarded')
+             WHERE e.consumer = {consumer} AND e.state NOT IN ('applied', 'discarded') AND {has_type}
              LIMIT 1",
             schema = self.queue.schema,
             consumer = self.queue.dialect.literal(consumer),
             other = self.queue.dialect.literal(other),
+            has_type = self.queue.has_type_sql("e.event_type", types),
             hash_joins = self.hash_joins_sql(),
         );
         Ok(!self.query("compare the queues", find_event).await?.is_empty())

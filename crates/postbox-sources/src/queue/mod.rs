@@ -31,6 +31,7 @@ mod roster;
 mod screening;
 mod status;
 mod topics;
+mod unlisted;
 mod workers;
 
 pub(crate) use checks::foreign_routines_sql;
@@ -45,10 +46,15 @@ pub use receipts::{Memory, Receipt};
 pub use recognition::Recognition;
 pub use registration::Policy;
 pub use reread::Reread;
-pub use roster::{Declaration, DeclarerKind, MAIN_STREAM, Names, Options, OwnDeclaration, Roster, StoredConsumer};
+pub use resolve::REUSED_ID;
+pub use roster::{
+    Additions, Declaration, DeclarerKind, MAIN_STREAM, Names, Options, OwnDeclaration, Roster, StoredConsumer,
+    topic_matches,
+};
 pub use screening::SET_ASIDE;
 pub use status::ConsumerStatus;
 pub use topics::{Checkpoint, Seek, TopicProgress};
+pub use unlisted::Unlisted;
 pub(crate) use workers::SILENCE_MAX;
 pub use workers::{Running, Work, WorkerStatus};
 
@@ -62,6 +68,9 @@ use postbox_engine::SourceError;
 use std::sync::{Arc, Mutex, PoisonError};
 
 const MIGRATE_HINT: &str = "run `postbox migrate queue`";
+
+/// The condition for a row of the view `queue_event` whose event has stepped aside. Its retry has no real time.
+const IS_ASIDE: &str = "(state = 'retry' AND retry_at >= '9999-01-01')";
 
 /// The versions of the queue's schema, by what each adds.
 pub(crate) mod version {
@@ -77,6 +86,8 @@ pub(crate) mod version {
     pub(super) const POSTGRES_REPORTS: i32 = 6;
     /// Workers wait in a copy of the database.
     pub(super) const POSTGRES_COPIES: i32 = 8;
+    /// An event without a handler steps aside, which MySQL gets together with its defaults.
+    pub(super) const POSTGRES_UNHANDLED: i32 = 9;
     /// The inbox's digests and horizons, which MySQL also gets together with the declarations.
     pub(super) const POSTGRES_DIGESTS: i32 = 7;
 }
@@ -180,6 +191,11 @@ impl Queue {
         if self.dialect == Dialect::Postgres { version::POSTGRES_DIGESTS } else { version::DECLARATIONS }
     }
 
+    /// The first version in which a worker gets only its own types, and an event without a handler steps aside.
+    fn unhandled_version(&self) -> i32 {
+        if self.dialect == Dialect::Postgres { version::POSTGRES_UNHANDLED } else { version::MYSQL_DEFAULTS }
+    }
+
     /// Ends an `INSERT` that leaves an existing row as it is.
     fn or_keep_sql(&self) -> &'static str {
         match self.dialect {
@@ -245,6 +261,13 @@ impl Queue {
             None => self.dialect.literals(&self.consumers),
         };
         format!("consumer IN {names}")
+    }
+
+    /// The condition that `column` has one of these event types. `None` stands for all.
+    fn has_type_sql(&self, column: &str, types: Option<&[String]>) -> String {
+        types.map_or("TRUE".into(), |types| {
+            format!("{} IN {}", self.dialect.exact(column), self.dialect.literals(types))
+        })
     }
 
     /// The current time, for a timestamp column.

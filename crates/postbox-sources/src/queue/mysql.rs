@@ -138,12 +138,15 @@ async fn reconsider(inlet: &Inlet, part: Part<'_>, known: &mut HashSet<Uuid>) ->
 
     let schema = &inlet.queue.schema;
     let name = inlet.name();
+    let wants_all = inlet.policy.event_types.is_none() && inlet.has_version(inlet.queue.unhandled_version()).await?;
     let wanted = format!(
         "{schema}.queue_ignored
          WHERE consumer = {name}
            AND event_id IN ({ids})
            AND (
-             SELECT c.event_types IS NULL OR json_contains(c.event_types, json_quote(CONVERT(event_type USING utf8mb4)))
+             SELECT {wants_all}
+               OR c.event_types IS NULL
+               OR json_contains(c.event_types, json_quote(CONVERT(event_type USING utf8mb4)))
              FROM {schema}.queue_consumer c
              WHERE c.consumer = {name})"
     );
@@ -216,6 +219,8 @@ async fn new_row<'a>(
             outline.fate = match event.fate {
                 Fate::Undecodable(_) => Fate::Undecodable(reason),
                 Fate::Skipped(_) | Fate::SetAside(_) => event.fate.clone(),
+                // The consumer may never want it, so it must not block its aggregate.
+                Fate::Keep => Fate::Skipped(reason),
                 _ => Fate::Dead(reason),
             };
         }

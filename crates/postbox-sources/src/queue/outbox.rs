@@ -4,11 +4,13 @@
 //! mark means that events may have bypassed the roster, and the source refuses a relay without a sink while it is set.
 
 use super::operations::Operation;
+use super::receipts::IDS_PER_QUERY;
 use super::{Link, MAIN_STREAM};
 use crate::db::sql::{Dialect, Row, join};
 use crate::error::refused;
 use crate::shared::lease::relay_of_postgres_owner;
 use postbox_engine::{Event, EventParts, SourceError};
+use std::collections::HashMap;
 use uuid::Uuid;
 
 const ACTION: &str = "take the stream over";
@@ -125,31 +127,60 @@ impl Link {
         self.transaction(ACTION, statements).await.map(drop)
     }
 
-    /// The retained events among these, in their order. `None` if there are several, and they are too large together.
-    /// PostgreSQL finds an event by its row's id, and MySQL by its own.
+    /// The retained events among these, in the order given. `None` if there are several, and they are too large together.
     pub async fn outbox_events(&self, events: &[(i64, Uuid)]) -> Result<Option<Vec<Event>>, SourceError> {
         let queue = &self.queue;
         let payload = match queue.dialect {
             Dialect::Postgres => "encode(coalesce(payload_binary, convert_to(payload::text, 'UTF8')), 'base64')",
             Dialect::MySql => "coalesce(payload_binary, CAST(payload AS binary))",
         };
-        let is_selected = match queue.dialect {
-            Dialect::Postgres => format!("id IN ({})", join(events.iter().map(|(row, _)| row), ",")),
-            Dialect::MySql => format!("event_id IN ('{}')", join(events.iter().map(|(_, id)| id), "','")),
-        };
+        let is_selected = self.outbox_rows_sql(events);
 
         let read_events = format!(
             "SELECT id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
                content_type, headers, destination, {created_at}, {payload}
              FROM {schema}.outbox
-             WHERE {is_selected}
-             ORDER BY id",
+             WHERE {is_selected}",
             created_at = queue.dialect.micros("created_at"),
             schema = queue.schema,
         );
 
         let (found, _) = self.connection.query_within("read past events", read_events, PAGE_BYTES_MAX, true).await?;
-        found.map(|rows| rows.iter().map(|row| self.outbox_event(row)).collect()).transpose()
+        let Some(rows) = found else { return Ok(None) };
+
+        let mut found = rows.iter().map(|row| self.outbox_event(row)).collect::<Result<Vec<_>, _>>()?;
+        found.sort_by_cached_key(|event| {
+            let position = events.iter().position(|(_, id)| *id.as_bytes() == event.event_id());
+            (position, event.id())
+        });
+        Ok(Some(found))
+    }
+
+    /// When those of these events were due that had a delay, in microseconds since the Unix epoch.
+    pub async fn due_times(&self, events: &[(i64, Uuid)]) -> Result<HashMap<Uuid, i64>, SourceError> {
+        let mut times = HashMap::new();
+
+        for some in events.chunks(IDS_PER_QUERY) {
+            let read_times = format!(
+                "SELECT event_id, {available_at}
+                 FROM {schema}.outbox
+                 WHERE {is_selected} AND available_at > created_at",
+                available_at = self.queue.dialect.micros("available_at"),
+                schema = self.queue.schema,
+                is_selected = self.outbox_rows_sql(some),
+            );
+            let rows = self.query("read past events", read_times).await?;
+            times.extend(rows.iter().filter_map(|row| Some((row.text(0).parse::<Uuid>().ok()?, row.micros(1)?))));
+        }
+        Ok(times)
+    }
+
+    /// PostgreSQL finds an event by its row's id, and MySQL by its own.
+    fn outbox_rows_sql(&self, events: &[(i64, Uuid)]) -> String {
+        match self.queue.dialect {
+            Dialect::Postgres => format!("id IN ({})", join(events.iter().map(|(row, _)| row), ",")),
+            Dialect::MySql => format!("event_id IN ('{}')", join(events.iter().map(|(_, id)| id), "','")),
+        }
     }
 
     fn outbox_event(&self, row: &Row) -> Result<Event, SourceError> {

@@ -1,6 +1,6 @@
 //! What a consumer's database remembers of past events: which have arrived, and which of those were only ignored.
 
-use super::{Link, SET_ASIDE, StoredConsumer};
+use super::{Additions, Link, SET_ASIDE, StoredConsumer};
 use crate::db::sql::{Dialect, join};
 use postbox_engine::SourceError;
 use std::collections::HashMap;
@@ -10,7 +10,7 @@ use uuid::Uuid;
 const ACTION: &str = "look up past events";
 /// `queue_ignored` stores this many characters of a type.
 pub(super) const TYPE_CHARS_MAX: usize = 255;
-const IDS_PER_QUERY: usize = 5_000;
+pub(super) const IDS_PER_QUERY: usize = 5_000;
 const COUNTED_MAX: usize = 100_000;
 /// An event's time comes from its producer's clock, which may be ahead of the consumer's.
 const CLOCK_MARGIN_US: i64 = 300_000_000;
@@ -98,7 +98,7 @@ impl Link {
         period: Duration,
     ) -> Result<Vec<(String, u64)>, SourceError> {
         let queue = &self.queue;
-        let is_wanted = match &consumer.listed_types {
+        let is_wanted = match consumer.wanted_types() {
             Some(types) if !types.is_empty() => {
                 let stored = types.iter().map(|name| String::from_iter(name.chars().take(TYPE_CHARS_MAX)));
                 format!("event_type IN {}", queue.dialect.literals(stored))
@@ -141,6 +141,21 @@ impl Link {
             own_rows = self.queue.consumers_sql(Some(consumer)),
         );
         Ok(self.query(ACTION, read_horizon).await?[0].micros(0).map(|time| time + CLOCK_MARGIN_US))
+    }
+
+    /// The additions, or none if the consumer may have had the same topics or types before they were once removed.
+    pub async fn confirm_additions(&self, consumer: &str, additions: &Additions) -> Result<Additions, SourceError> {
+        let find_removal = format!(
+            "SELECT 1
+             FROM {schema}.queue_operation
+             WHERE {own_rows} AND verb IN ('lapse', 'remove', 'rename', 'set')
+             LIMIT 1",
+            schema = self.queue.schema,
+            own_rows = self.queue.consumers_sql(Some(consumer)),
+        );
+
+        let is_certain = *additions != Additions::default() && self.query(ACTION, find_removal).await?.is_empty();
+        Ok(if is_certain { additions.clone() } else { Additions::default() })
     }
 
     /// Whether the queue is new enough to use the inbox's horizons and digests.

@@ -1,6 +1,6 @@
 //! A consumer's policy. On a queue without declarations, an [`Inlet`] stores its file's policy when it opens.
 
-use super::{Inlet, MIGRATE_HINT, Recognition, version};
+use super::{Additions, Inlet, MIGRATE_HINT, Recognition, Unlisted, version};
 use crate::db::sql::Dialect;
 use crate::error::refused;
 use postbox_engine::SourceError;
@@ -22,6 +22,8 @@ pub struct Policy {
     pub refuses_commit: Option<bool>,
     /// `None` means all types.
     pub event_types: Option<Vec<String>>,
+    pub unlisted: Unlisted,
+    pub additions: Additions,
     /// The rules that find an event's fields in a message; see the module `recognition`. `None` keeps what is stored.
     pub recognition: Option<Recognition>,
     /// The key `fields.event_id`, or empty.

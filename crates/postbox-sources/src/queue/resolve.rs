@@ -2,9 +2,10 @@
 //! transactions, each of which also updates the operation's record.
 
 use super::operations::Operation;
-use super::{Queue, with_queue_hint};
+use super::screening::HAS_REUSED_ID;
+use super::{IS_ASIDE, Queue, with_queue_hint};
 use crate::admin::acts::{Act, Done, Verb};
-use crate::admin::{Filter, Progress};
+use crate::admin::{ErrorMatch, Filter, Progress};
 use crate::db::sql::{Connection, Row};
 use crate::error::refused;
 use postbox_engine::SourceError;
@@ -14,6 +15,9 @@ use uuid::Uuid;
 const TRANSACTION_EVENTS: usize = 500;
 /// The events that one query selects.
 const PAGE_EVENTS: usize = 100 * TRANSACTION_EVENTS;
+
+/// The key under which a retry counts the events that it leaves out because they came with the id of another event.
+pub const REUSED_ID: &str = "reused_id";
 
 /// A selected event. These sort by lane, and then by id.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +61,25 @@ pub(super) fn require_supported(act: &Act) -> Result<(), SourceError> {
     Ok(())
 }
 
+/// An event's state, as far as this operation is concerned.
+///
+/// An event with a reused id may be a repeat. So a retry includes it only if it names the event's id or quotes its error.
+/// One that has stepped aside returns by itself, and would lose its place through a retry.
+pub(super) fn state_sql(act: &Act, filter: &Filter) -> String {
+    if act.verb != Verb::Retry || !act.selection.events.is_empty() {
+        return "state".into();
+    }
+
+    let quotes_error = filter.error.as_ref().is_some_and(|error| !matches!(error, ErrorMatch::Pattern(_)));
+    format!(
+        "CASE
+           WHEN {IS_ASIDE} THEN 'aside'
+           WHEN state IN ('dead', 'discarded') AND error LIKE '%{HAS_REUSED_ID}%' AND NOT {quotes_error} THEN '{REUSED_ID}'
+           ELSE state
+         END"
+    )
+}
+
 impl Queue {
     /// Applies the operation to one consumer after the other.
     pub(super) async fn resolve(
@@ -68,7 +91,7 @@ impl Queue {
         require_supported(act)?;
         let selected = self.selected(&act.selection, filter).await?;
         let states = self.dialect.literals(act.states());
-        let rows = format!("{selected} AND state IN {states}");
+        let rows = format!("{selected} AND {} IN {states}", state_sql(act, filter));
 
         let is_mysql_retry = act.verb == Verb::Retry && self.has_pieces().await?;
         if is_mysql_retry {

@@ -14,6 +14,9 @@ use uuid::Uuid;
 /// Is part of the error of each event that was set aside, so that an operator can select those.
 pub const SET_ASIDE: &str = "may have been applied";
 
+/// Is part of the error of each event that has come with the id of another. Queues store it, so it must never change.
+pub(super) const HAS_REUSED_ID: &str = "belongs to an earlier event of another type or aggregate";
+
 /// What the inbox has for the ids of a batch.
 #[derive(Default)]
 struct Records {
@@ -38,6 +41,7 @@ impl Inlet {
         // In this order, an id that expires meanwhile shows in one of the two.
         let mut records = self.records(events).await?;
         let horizon = self.link.horizon(&self.consumer).await?;
+        let additions = self.link.confirm_additions(&self.consumer, &self.policy.additions).await?;
 
         let mut events = events.to_vec();
         let mut set_aside = 0;
@@ -58,8 +62,11 @@ impl Inlet {
             let can_repeat = self.wants(event) && !records.ignored.contains(&id) && !self.policy.requires_sequence;
             let Some(written_at) = event.repeat_of.filter(|_| can_repeat) else { continue };
 
+            let wanted_since = additions.wanted_since(&event.topic, &event.event_type);
+            let may_be_forgotten = horizon.is_some_and(|horizon| written_at.max(wanted_since) <= horizon);
+
             // A known event is dropped as a duplicate, unless its id expires before the batch is stored.
-            if is_known || horizon.is_some_and(|horizon| written_at <= horizon) {
+            if is_known || may_be_forgotten {
                 set_aside += usize::from(!is_known);
                 event.fate = Fate::SetAside(format!(
                     "the event came again, and {SET_ASIDE} before its id expired from the inbox; hint: to apply it \
@@ -84,9 +91,13 @@ impl Inlet {
 
         if self.wants(event) {
             event.fate = Fate::Skipped(format!(
-                "its id {id} belongs to an earlier event of another type or aggregate; hint: have the producer give \
-                 each event its own id, and retry this event to apply it under a derived id"
+                "its id {id} {HAS_REUSED_ID}; hint: have the producer give each event its own id; to apply this one \
+                 too, retry it by its new id {}",
+                event.event_id
             ));
+        } else if event.fate == Fate::Keep {
+            // A later handler must not apply it unnoticed, so it is ignored like any other event of an unlisted type.
+            event.fate = Fate::Apply;
         }
     }
 

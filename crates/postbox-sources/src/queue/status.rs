@@ -1,7 +1,7 @@
 //! Reads the state of each consumer for commands and monitoring: its receiver, the events in each state, and its workers.
 
 use super::workers::SILENCE_MAX;
-use super::{Queue, Running, Work, version};
+use super::{IS_ASIDE, Queue, Running, Work, version};
 use crate::admin::{Admin, Pause};
 use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
@@ -135,7 +135,7 @@ impl Queue {
         let count_states = format!(
             "SELECT consumer, state, count(*), {oldest_at}
              FROM {schema}.queue_event
-             WHERE {ours}
+             WHERE {ours} AND NOT {IS_ASIDE}
              GROUP BY consumer, state",
             oldest_at = self.dialect.micros("min(received_at)"),
             schema = self.schema,

@@ -7,7 +7,7 @@
 use super::Queue;
 use crate::db::sql::{Dialect, Row};
 use postbox_engine::SourceError;
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
 const ACTION: &str = "read the workers' status";
@@ -27,6 +27,8 @@ pub struct Work {
     pub rate: f64,
     /// The events of a listed type that wait for a worker with a handler.
     pub unhandled: u64,
+    /// The number of events that have stepped aside, for each type.
+    pub aside: BTreeMap<String, u64>,
     /// The total of failed attempts.
     pub failures: u64,
     /// The total of events that were dropped because the consumer's `event_types` does not list their type.
@@ -110,11 +112,18 @@ impl Queue {
                 FROM {schema}.queue_lane
                 WHERE consumer = {name} AND due_at < {now} - INTERVAL '{silence}' SECOND
                 ORDER BY due_at
-                LIMIT 1)"
+                LIMIT 1);
+             SELECT {event_type}, count(*)
+             FROM {schema}.queue
+             WHERE consumer = {name} AND state = 'aside'
+             GROUP BY 1",
+            event_type = self.dialect.exact("event_type"),
         );
 
-        let row = &self.query(ACTION, read_totals).await?[0];
+        let rows = self.query(ACTION, read_totals).await?;
+        let row = &rows[0];
         Ok(Work {
+            aside: rows[1..].iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect(),
             failures: row.int(0).unsigned_abs(),
             ignored: row.int(1).unsigned_abs(),
             rate: row.int(2) as f64 / f64::from(RATE_WINDOW_S),

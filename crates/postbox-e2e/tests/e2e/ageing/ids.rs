@@ -53,6 +53,20 @@ fn receive_with_one_id(site: &DeploySite, consumer: &str, events: &[[&str; 3]]) 
 }
 
 #[test]
+fn a_job_that_three_replicas_publish_runs_once_on_postgres() {
+    let site = DeploySite::new(Server::Postgres);
+    publish_with_one_id(&site, &[["job", "a", "1"], ["job", "b", "1"], ["job", "c", "1"]]);
+    site.run("--consumer billing").stop();
+
+    let lease = &site.call("take('billing', 1)").unwrap()[0][0];
+    site.sql(&format!("CALL postbox.end_lease('{lease}', 'dead', 'a bug', 0)"));
+    assert_eq!(site.apply("billing"), "");
+
+    site.postbox("events retry --state dead --yes");
+    assert_eq!(site.apply("billing"), "job");
+}
+
+#[test]
 fn an_id_collision_is_reported_on_postgres() {
     let site = DeploySite::new(Server::Postgres);
     let running = site.run("--consumer billing");
@@ -80,7 +94,18 @@ fn another_event_with_a_known_id_is_dead_and_blocks_nothing(server: Server) {
         assert_eq!(site.apply("billing"), "later");
     }
 
-    site.postbox(&format!("events retry --consumer billing --yes --config {}", site.broker_file(&[("billing", "")])));
+    // It may be the same job from another replica, so a retry of all dead events leaves it out.
+    let file = site.broker_file(&[("billing", "")]);
+    let retry = ["events", "retry", "--consumer", "billing", "--yes", "--config", &file];
+    site.folder.run(&retry).failed_with(3, &["the id of another event: 1"]);
+
+    site.sql("UPDATE postbox.queue SET state = 'discarded'");
+    site.folder.run(&[&retry[..], &["--state", "discarded"]].concat()).failed_with(3, &["the id of another event"]);
+    assert_eq!(site.apply("billing"), "");
+
+    // Its error ends with the id that names it.
+    let error = site.value("SELECT error FROM postbox.queue");
+    site.folder.ok(&[&retry[..], &[error.rsplit(' ').next().unwrap(), "--state", "discarded"]].concat());
     assert_eq!(site.apply("billing"), "paid");
 }
 

@@ -17,6 +17,7 @@ use std::time::Duration;
 on_both!(
     a_late_replay_repeats_nothing_without_consent
     a_late_replay_through_a_broker_repeats_nothing
+    a_late_replay_brings_a_topic_that_the_consumer_has_added
     a_replay_can_name_one_consumer
     an_old_event_that_comes_for_the_first_time_is_applied
     the_horizon_survives_a_longer_retention_and_a_rename
@@ -108,6 +109,36 @@ fn a_late_replay_through_a_broker_repeats_nothing(server: Server) {
     // The preview can only warn about consumers behind a broker. The receiver sets the event aside, as `discarded`.
     assert!(replay(&site, &config, "billing").contains("out of sight"));
     assert_eq!(site.sql("SELECT event_type, state FROM postbox.queue_event"), [["old", "discarded"]]);
+}
+
+fn a_late_replay_brings_a_topic_that_the_consumer_has_added(server: Server) {
+    let mut site = DeploySite::new(server);
+    site.folder.set_env("POSTBOX__SOURCE__RETENTION", "90d");
+    site.postbox("migrate");
+
+    let stream = "sink = 'queue'\nroutes = [{ topic = '{event_type}' }]";
+    let config = |keys| format!("--config {}", site.file(stream, "from = 'queue'", &[("billing", keys), ("rest", "")]));
+    for event_type in ["order", "refund", "invoice"] {
+        publish_old(&site, event_type);
+    }
+
+    let first = config("topics = ['order']");
+    site.run(&first).stop();
+    assert_eq!(site.apply("billing"), "order");
+
+    site.sql("UPDATE postbox.inbox SET accepted_at = accepted_at - INTERVAL '40' DAY");
+    let running = site.run(&first);
+    site.wait_for_sql("SELECT count(*) FROM postbox.inbox", "0");
+    running.stop();
+
+    // `order` has been applied, so it is set aside.
+    replay(&site, &config("topics = ['order', 'refund']"), "rest");
+    assert_eq!(site.apply("billing"), "refund");
+
+    let third = config("topics = ['order', 'refund', 'invoice']");
+    site.run(&third).stop();
+    site.postbox(&format!("events replay --since 90d --consumer billing --yes {third}"));
+    assert_eq!(site.apply("billing"), "invoice");
 }
 
 fn a_replay_can_name_one_consumer(server: Server) {

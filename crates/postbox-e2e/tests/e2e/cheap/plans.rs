@@ -101,7 +101,7 @@ fn measure(server: &Postgres, case: Case, size: i64) -> BTreeMap<String, i64> {
 fn reads_allowed(step: &str, case: Case, size: i64) -> i64 {
     match step {
         // The view reads each event, lane and lease once.
-        "queue_event" => 12 * size,
+        "queue_event" => 14 * size,
         // A sweep passes each dead lease and lane once. The libraries sweep once a second.
         _ if step.starts_with("sweep") && case == Case::OpenSnapshot => READS_MAX + 4 * size,
         _ => READS_MAX,

@@ -74,7 +74,7 @@ LANGUAGE plpgsql
 AS $$
 BEGIN
   PERFORM store('busy', state, new_ids(size), 2)
-  FROM unnest('{new,ignored,discarded,early}'::text[]) state;
+  FROM unnest('{new,ignored,discarded,early,aside}'::text[]) state;
 
   INSERT INTO postbox.queue_lane (consumer, lane, head, due_at)
   SELECT 'idle', unnest(new_ids(size)), 0, now() + interval '30 days';
@@ -188,6 +188,31 @@ BEGIN
   CALL lap('complete, fail and defer');
 END $$;
 
+CREATE PROCEDURE run_unhandled()
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $$
+BEGIN
+  PERFORM store('busy', 'aside', new_ids(1));
+  CALL lap();
+
+  PERFORM postbox.queue_find_aside('busy');
+  CALL lap('sweep: queue_find_aside');
+
+  PERFORM postbox.queue_return('busy', '{paid}', 1);
+  CALL lap('sweep: queue_return');
+
+  DELETE FROM postbox.queue_unhandled;
+  CALL lap();
+
+  PERFORM postbox.queue_warnings('idle', md5('')::uuid);
+  CALL lap('queue_warnings');
+END $$;
+
 CREATE PROCEDURE run_operator()
 LANGUAGE plpgsql
 AS $$
@@ -248,6 +273,7 @@ BEGIN
 
   CALL run_receiver();
   CALL run_worker();
+  CALL run_unhandled();
   CALL run_operator();
   CALL run_inbox();
 END $$;

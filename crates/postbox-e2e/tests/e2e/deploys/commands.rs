@@ -16,6 +16,7 @@ on_both!(
     a_merge_keeps_the_order_of_further_types
     a_renamed_consumer_keeps_its_position_in_a_broker
     history_comes_first_and_only_to_its_consumer
+    history_has_a_timer_where_it_was_due
     history_does_not_follow_newer_effects_without_consent
     history_that_the_inbox_may_have_forgotten_is_left_out
 );
@@ -58,10 +59,16 @@ fn a_late_rename_merges_both_names(server: Server) {
     site.deliver("third");
     assert_eq!(site.apply("invoicing"), "third");
     site.deliver("fourth");
-    assert!(site.postbox("check").contains("consumer billing seems abandoned"));
+    assert!(site.postbox("check").contains("no process of consumer billing"));
 
-    // The hint is to rename `billing`. The merged inbox has `first` and `third`, so the backfill repeats neither.
-    site.follow(&new.stderr.wait_for("subscribes now"), "subscribes now", "billing");
+    // `second` would come after `third`.
+    new.stderr.wait_for("`postbox consumers rename OLD invoicing`");
+    site.folder
+        .run(&["consumers", "rename", "billing", "invoicing", "--yes"])
+        .failed_with(1, &["1 events", "--allow-late"]);
+
+    // The merged inbox has `first` and `third`, so the backfill repeats neither.
+    site.postbox("consumers rename billing invoicing --allow-late --yes");
     site.postbox("consumers backfill invoicing --since 7d --yes");
     site.deliver("fifth");
 
@@ -161,6 +168,17 @@ fn history_comes_first_and_only_to_its_consumer(server: Server) {
     let content = "SELECT topic, concat(headers), content_type, payload FROM postbox.queue WHERE event_type = 'e0'";
     let copies = site.sql(content);
     assert_eq!(copies[0], copies[1]);
+}
+
+fn history_has_a_timer_where_it_was_due(server: Server) {
+    let site = DeploySite::new(server);
+    let _running = site.lead("--consumer billing");
+    site.pay_before_the_timeout();
+    site.wait_for_queued("billing", 3);
+
+    site.postbox("consumers add search --since 7d --yes");
+    site.postbox("consumers backfill billing --since 7d --yes");
+    assert_eq!(["billing", "search"].map(|name| site.apply(name)), ["placed paid due"; 2]);
 }
 
 /// The operator consents with `--allow-late`.

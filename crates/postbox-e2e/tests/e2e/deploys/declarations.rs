@@ -10,7 +10,7 @@
 //! function as a test on PostgreSQL and on MySQL.
 
 use super::DeploySite;
-use super::replica::Worker;
+use super::worker::Program;
 use crate::monitoring::{address, metrics};
 use crate::support::harness::until;
 use crate::support::hints::follow_hint;
@@ -63,13 +63,9 @@ fn a_new_type_arrives_and_an_ignored_event_can_follow(server: Server) {
     follow_hint(&site.folder, "has ignored events");
     assert_eq!(site.apply("billing"), "paid placed paid");
 
-    // Stopping the new process is a rollback. Its declaration lapses a grace period after `replaced_us`, which the test
-    // backdates. The consumer then ignores the type `paid` again.
+    // After a rollback, the operator removes the type, and the consumer ignores it again.
     new.stop();
-    until("the type lapses", || {
-        site.sql("UPDATE postbox.queue_declaration SET replaced_us = 0");
-        site.postbox("events log").contains("the types paid")
-    });
+    site.postbox("consumers remove billing --type paid --yes");
     site.deliver("paid placed");
     assert_eq!(site.apply("billing"), "placed");
 
@@ -105,7 +101,7 @@ fn a_worker_declares_a_consumer_without_a_file(server: Server) {
     let relay = site.folder.leading_relay();
     site.deliver("placed");
 
-    let workers = ["mail", "later"].map(|name| Worker::start(&site, name, vec!["paid"]));
+    let workers = ["mail", "later"].map(|name| Program::new(name, &["paid"]).start(&site));
     site.publish("placed paid");
     until("both have applied it", || site.sql("SELECT 1 FROM effect").len() == 2);
 
@@ -161,12 +157,14 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
     let site = DeploySite::new(server);
     site.run(&format!("--config {}", site.queue_file(&[("mail", "events_max = 1")]))).stop();
 
-    // A full queue would pause the stream. No running process declares `mail` now, so its limit is lifted for a week.
+    // A full queue would pause the stream. No running process declares `mail` now, so it has no limit.
+    site.pass_a_month();
     let running = site.run("--consumer billing");
     for event in ["first", "second", "third"] {
         site.deliver(event);
     }
-    follow_hint(&site.folder, "consumer mail seems abandoned");
+    assert!(site.postbox("check").contains("warning: no process of consumer mail is running"));
+    site.postbox("consumers remove mail --yes");
     site.deliver("last");
     running.stop();
 

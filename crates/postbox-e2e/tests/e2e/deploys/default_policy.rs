@@ -1,13 +1,15 @@
 //! Every way to declare a consumer gives it the default policy, and changes only the settings that it names.
 
 use super::DeploySite;
-use super::replica::Worker;
+use super::worker::Program;
+use crate::support::harness::until;
 use crate::support::site::{Server, on_all_servers};
 
 on_all_servers! {
     each_way_to_declare_stores_the_default_policy
     a_declaration_changes_only_the_settings_that_it_names
     events_wait_behind_a_dead_one
+    a_laptops_policy_ends_with_productions_next_start
 }
 
 /// Ten attempts, a backoff from one second to five minutes, a lease of five seconds, and a dead event blocks its aggregate.
@@ -34,7 +36,7 @@ fn each_way_to_declare_stores_the_default_policy(server: Server) {
     site.call("subscribe('subscription')").unwrap();
     declare(&site, "sql", "{}");
     declare(&site, "sql_with_type", r#"{"event_types": ["placed"]}"#);
-    drop(Worker::start(&site, "worker", vec!["placed"]));
+    Program::new("worker", &["placed"]).run_once(&site);
     site.lead("--consumer option").stop();
     site.lead(&format!("--config {}", site.queue_file(&[("file", "")]))).stop();
     site.postbox(&format!("migrate queue --config {}", site.queue_file(&[("migration", "")])));
@@ -83,4 +85,21 @@ fn events_wait_behind_a_dead_one(server: Server) {
 
     site.postbox("events retry --consumer billing --state dead --yes");
     assert_eq!(site.apply("billing"), "placed paid");
+}
+
+fn a_laptops_policy_ends_with_productions_next_start(server: Server) {
+    let site = DeploySite::new(server);
+    declare(&site, "billing", r#"{"attempts_max": 3}"#);
+    let production = Program::new("billing", &["placed"]);
+    production.run_once(&site);
+
+    production.clone().with_policy(|policy| policy.dead_blocks(false).attempts_max(1)).run_once(&site);
+    assert_eq!(policy(&site, "billing"), ["1", "1000", "300000", "5000", "skips"]);
+
+    // Order is restored at once, and the rest as soon as a relay runs.
+    let _worker = production.start(&site);
+    assert_eq!(policy(&site, "billing")[4], "blocks");
+
+    let _relay = site.lead("");
+    until("the policy is production's", || policy(&site, "billing") == ["3", "1000", "300000", "5000", "blocks"]);
 }

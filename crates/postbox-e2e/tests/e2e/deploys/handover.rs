@@ -13,6 +13,8 @@ use crate::support::site::{Server, on_both};
 on_both!(
     a_file_takes_the_stream_back_in_order
     a_command_takes_the_stream_back
+    a_take_back_has_a_timer_where_it_was_due
+    a_relay_that_prints_also_serves_the_consumers
     a_topic_that_is_left_behind_is_named
     a_dropped_files_topics_keep_their_meaning
 );
@@ -63,6 +65,31 @@ fn a_command_takes_the_stream_back(server: Server) {
     site.postbox("check");
     running.stop();
     assert_eq!(site.apply("billing"), "first second third fourth");
+}
+
+fn a_take_back_has_a_timer_where_it_was_due(server: Server) {
+    let site = DeploySite::new(server);
+    site.postbox("consumers add billing --yes");
+
+    let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
+    site.pay_before_the_timeout();
+    broker.stop();
+
+    site.postbox("consumers take-back --yes");
+    assert_eq!(site.apply("billing"), "placed paid due");
+}
+
+fn a_relay_that_prints_also_serves_the_consumers(server: Server) {
+    let site = DeploySite::new(server);
+    site.postbox("consumers add billing --yes");
+    site.publish("first second");
+
+    let printed = site.folder.ok(&["relay", "--once", "--config", &site.file("sink = 'stdout'", "", &[])]).stdout;
+    assert_eq!(printed.lines().count(), 2);
+
+    let _production = site.run("");
+    site.deliver("third");
+    assert_eq!(site.apply("billing"), "first second third");
 }
 
 /// `shop.paid` is a topic only under the file's route. The consumer must still get those events once no relay has the file.

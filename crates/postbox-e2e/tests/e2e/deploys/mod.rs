@@ -5,10 +5,14 @@ mod commands;
 mod declarations;
 mod default_policy;
 mod destinations;
+mod handlers;
 mod handover;
 mod installations;
+mod lists;
+mod oracle;
 mod replica;
 mod seeded;
+mod worker;
 
 use crate::support::harness::{Running, until};
 use crate::support::site::{Server, Site, extends_site};
@@ -91,6 +95,16 @@ impl DeploySite {
         self.wait_for_status("pending", 0);
     }
 
+    /// Publishes `placed`, the timer `due`, and `paid`. Returns once the stream has published all three.
+    pub(crate) fn pay_before_the_timeout(&self) {
+        self.sql(
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at)
+             VALUES ('order', '1', 'placed', NULL), ('order', '1', 'due', now() + INTERVAL '8' SECOND),
+               ('order', '1', 'paid', NULL)",
+        );
+        until("the timer has fired", || self.postbox("events list --stream main --state published").contains(" due "));
+    }
+
     /// Applies all that is due, as a worker in SQL does, and returns the types in that order.
     pub(crate) fn apply(&self, consumer: &str) -> String {
         let mut applied = Vec::new();
@@ -108,6 +122,30 @@ impl DeploySite {
     pub(crate) fn wait_for_queued(&self, consumer: &str, count: usize) {
         let queued = format!("SELECT 1 FROM postbox.queue WHERE consumer = '{consumer}'");
         until("the events are queued", || self.sql(&queued).len() >= count);
+    }
+
+    /// Lets a month pass for the processes that have stopped, and for the events that wait for a handler.
+    pub(crate) fn pass_a_month(&self) {
+        let month_us = 31 * 86_400_000_000_i64;
+        let now_us = jiff::Timestamp::now().as_microsecond();
+
+        let age_declarations = format!(
+            "UPDATE postbox.queue_declaration
+             SET live_until_us = live_until_us - {month_us}, replaced_us = replaced_us - {month_us}
+             WHERE kind = 'worker' OR live_until_us < {now_us}"
+        );
+        for statement in [
+            &age_declarations,
+            "UPDATE postbox.queue_unhandled SET since = since - INTERVAL '31' DAY",
+            "UPDATE postbox.queue_lane SET due_at = now() WHERE due_at BETWEEN now() AND now() + INTERVAL '1' DAY",
+            "UPDATE postbox.queue_consumer SET revision = revision + 1",
+        ] {
+            // These statements ignore the queue's lock order.
+            until("the statement meets no deadlock", || match self.try_sql(statement) {
+                Err(error) if error.contains("eadlock") => false,
+                result => result.map(|_| true).unwrap(),
+            });
+        }
     }
 
     /// Runs the first command that `text` names after `problem`. `NEW` and `OLD` stand for `name`.

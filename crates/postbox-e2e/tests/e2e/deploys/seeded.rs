@@ -1,6 +1,5 @@
-//! Deploys two services with two replicas each at random, while events keep coming. Each consumer must apply every event
-//! of its types that was published while a replica declared that type: once, and in order. Otherwise `postbox check` must
-//! fail, with a hint that delivers the rest.
+//! Deploys two services with two replicas each at random, while events keep coming. Other programs, scheduled workers and
+//! a laptop come and go beside them. The module `oracle` says what must hold.
 //!
 //! The seed decides the database and the deployments, but not the timing. `DEPLOY_SEEDS=0..100` runs more seeds.
 //!
@@ -8,20 +7,21 @@
 //! writes for an event. `consumers take-back` makes a stream deliver to the queues again, after a broker.
 
 use super::DeploySite;
+use super::oracle::{AGGREGATES, Oracle, TYPES, is_timer};
 use super::replica::{Release, Replica, Setup};
+use super::worker::{Program, Worker, first_name};
 use crate::support::harness::{eventually, until};
 use crate::support::site::Server;
 use postbox_engine::Rng;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::Duration;
 
-const TYPES: [&str; 3] = ["placed", "paid", "shipped"];
-/// It shares no factor with the number of types, so each aggregate gets all of them.
-const AGGREGATES: usize = 4;
-const STEPS: usize = 5;
+/// The services handle this many of the types. A second program and a scheduled worker each have one of the others.
+const SERVICE_TYPES: usize = 3;
+const STEPS: usize = 4;
 const PUBLISH_INTERVAL: Duration = Duration::from_millis(150);
 
 #[test]
@@ -61,7 +61,9 @@ fn run(seed: u64) {
         site,
         next_number,
         services: [vec![], vec![]],
-        declared_since: BTreeMap::new(),
+        second_programs: [None, None],
+        nightly: Vec::new(),
+        oracle: Oracle::default(),
     };
     for service in [0, 0, 1, 1] {
         let consumers = BTreeMap::from([(format!("first{service}"), vec![TYPES[service]])]);
@@ -78,21 +80,27 @@ fn run(seed: u64) {
         });
 
         for _ in 0..STEPS {
-            run.step();
+            let service = run.pick(2);
+            run.deploy(service);
+            run.disturb(service);
         }
     });
-    run.verify();
+    run.verify_nothing_is_lost();
+    run.verify_all_can_be_applied();
 }
 
-/// Publishes one event of each type. An event's number decides its type and its aggregate.
+/// Publishes one event of each type.
 fn publish(site: &DeploySite, first: usize) {
     // The aggregate type is the database's name, which makes the topic unique on the shared broker.
     let row = |(name, number): (&&str, usize)| {
-        format!("('{}', '{}', '{name}', '{number}')", site.database, number % AGGREGATES)
+        let due = if is_timer(number) { "now() + INTERVAL '1' SECOND" } else { "NULL" };
+        format!("('{}', '{}', '{name}', '{number}', {due})", site.database, number % AGGREGATES)
     };
     let rows = Vec::from_iter(TYPES.iter().zip(first..).map(row)).join(", ");
 
-    site.sql(&format!("INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload) VALUES {rows}"));
+    site.sql(&format!(
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload, available_at) VALUES {rows}"
+    ));
 }
 
 struct Run<'a> {
@@ -102,8 +110,11 @@ struct Run<'a> {
     next_number: &'a AtomicUsize,
     /// Each service's replicas, oldest first.
     services: [Vec<Replica>; 2],
-    /// For each consumer and type, the number from which some replica has declared it without a break.
-    declared_since: BTreeMap<(String, &'static str), usize>,
+    /// For each service, another program that shares its first consumer.
+    second_programs: [Option<Worker>; 2],
+    /// The handlers of the consumer `nightly`, which has no permanent worker.
+    nightly: Vec<&'static str>,
+    oracle: Oracle,
 }
 
 impl Run<'_> {
@@ -112,8 +123,7 @@ impl Run<'_> {
     }
 
     /// One rolling deploy, with an incident halfway.
-    fn step(&mut self) {
-        let service = self.pick(2);
+    fn deploy(&mut self, service: usize) {
         let old = self.services[service][0].release.clone();
         let new = self.change(service, old.clone());
         let incident = self.pick(4);
@@ -135,11 +145,86 @@ impl Run<'_> {
         }
     }
 
+    /// Something other than a deploy happens to the service's first consumer.
+    fn disturb(&mut self, service: usize) {
+        let release = self.services[service][0].release.clone();
+        let (name, types) = release.consumers.first_key_value().unwrap();
+        let operation = ["second program", "scheduled", "laptop", "nightly", "pause", "rename"][self.pick(6)];
+        println!("seed {}: {operation} for {name}", self.seed);
+
+        match operation {
+            "second program" => {
+                for _ in 0..2 {
+                    self.second_programs[service] = None;
+                    self.let_time_pass();
+                    self.second_programs[service] = Some(Program::new(name, &["refunded"]).start(self.site));
+                    self.add_handlers(name, &["refunded"]);
+                }
+            }
+            "scheduled" => {
+                Program::new(name, &["archived"]).run_once(self.site);
+                self.add_handlers(name, &["archived"]);
+                self.let_time_pass();
+            }
+            "laptop" => {
+                self.services[service].drain(..).for_each(Replica::stop);
+                Program::new(name, &types[..1]).with_policy(|policy| policy.dead_blocks(false)).run_once(self.site);
+                self.let_time_pass();
+                (0..2).for_each(|_| self.start(service, &release));
+            }
+            "nightly" => self.release_nightly_handler(),
+            "rename" => self.rename(service, release.clone()),
+            _ => self.let_time_pass(),
+        }
+    }
+
+    /// The new handler must get the events between its release and its first run.
+    fn release_nightly_handler(&mut self) {
+        if self.nightly.is_empty() {
+            self.nightly.push(TYPES[0]);
+            Program::new("nightly", &self.nightly).run_once(self.site);
+        }
+
+        self.nightly.push(TYPES[self.nightly.len()]);
+        self.add_handlers("nightly", &self.nightly.clone());
+        self.let_time_pass();
+        Program::new("nightly", &self.nightly).run_once(self.site);
+    }
+
+    fn rename(&mut self, service: usize, mut release: Release) {
+        let (old, types) = release.consumers.pop_first().unwrap();
+        release.consumers.insert(format!("{old}+"), types);
+
+        self.site.postbox(&format!("consumers rename {old} {old}+ --yes"));
+        self.second_programs[service] = None;
+        (0..2).for_each(|_| self.replace(service, 0, &release));
+    }
+
+    /// Events keep coming for a moment, or for a month.
+    fn let_time_pass(&mut self) {
+        self.wait_for_events();
+
+        for _ in 0..2 * self.pick(2) {
+            self.site.pass_a_month();
+            self.wait_for_events();
+        }
+    }
+
+    /// Each round takes its numbers before it inserts. Once three more rounds have begun, two have committed.
+    fn wait_for_events(&self) {
+        let number = self.next_number.load(SeqCst);
+        until("events are published", || self.next_number.load(SeqCst) > number + 2 * TYPES.len());
+    }
+
+    fn add_handlers(&mut self, consumer: &str, types: &[&'static str]) {
+        self.oracle.add_handlers(consumer, types, self.next_number.load(SeqCst));
+    }
+
     /// Returns the next release. It may have another setup, and adds or removes a consumer or an event type.
     fn change(&mut self, service: usize, mut release: Release) -> Release {
-        let event_type = TYPES[self.pick(TYPES.len())];
+        let event_type = TYPES[self.pick(SERVICE_TYPES)];
         if self.pick(3) > 0 {
-            release.setup = [Setup::NoFile, Setup::File, Setup::File, Setup::Broker][self.pick(4)];
+            release.setup = [Setup::NoFile, Setup::File, Setup::Routed(self.pick(2)), Setup::Broker][self.pick(4)];
         }
 
         let second = format!("second{service}");
@@ -162,29 +247,24 @@ impl Run<'_> {
 
     fn start(&mut self, service: usize, release: &Release) {
         self.services[service].push(Replica::start(self.site, release));
-        self.record_declarations();
+        for (name, types) in &release.consumers {
+            self.add_handlers(name, types);
+        }
     }
 
     /// Starts a replica, and stops the one at `index` after both have run side by side.
     fn replace(&mut self, service: usize, index: usize, release: &Release) {
         self.start(service, release);
-        let number = self.next_number.load(SeqCst);
-        // Each round takes its numbers before it inserts. Once three more rounds have begun, two have committed in the
-        // overlap.
-        until("events are published", || self.next_number.load(SeqCst) > number + 2 * TYPES.len());
-
+        self.wait_for_events();
         self.services[service].remove(index).stop();
-        self.record_declarations();
     }
 
     fn restart(&mut self, service: usize, index: usize, end: fn(Replica)) {
         let replica = self.services[service].remove(index);
         let release = replica.release.clone();
         end(replica);
-        self.record_declarations();
 
         self.services[service].insert(index, Replica::start(self.site, &release));
-        self.record_declarations();
     }
 
     fn kill_leader(&mut self) {
@@ -199,46 +279,65 @@ impl Run<'_> {
         }
     }
 
-    fn record_declarations(&mut self) {
-        let consumers = self.services.iter().flatten().flat_map(|replica| &replica.release.consumers);
-        let declared =
-            BTreeSet::from_iter(consumers.flat_map(|(name, types)| types.iter().map(|it| (name.clone(), *it))));
+    fn verify_nothing_is_lost(&mut self) {
+        let published = self.next_number.load(SeqCst);
+        let mut report = String::new();
+        let mut lost = Vec::new();
 
-        self.declared_since.retain(|key, _| declared.contains(key));
-        for key in declared {
-            self.declared_since.entry(key).or_insert(self.next_number.load(SeqCst));
-        }
+        eventually(|| {
+            report = self.follow_check();
+            lost = self.oracle.lost(self.site, published, &report);
+            lost.is_empty()
+        });
+        assert!(lost.is_empty(), "seed {}: lost {lost:?}\n{report}", self.seed);
     }
 
-    fn verify(mut self) {
-        let mut hints = 0;
+    /// Brings back every handler. Then it follows the hints about the events that came before their handlers.
+    fn verify_all_can_be_applied(mut self) {
+        let published = self.next_number.load(SeqCst);
+        let site = self.site;
+
+        let names = site.sql("SELECT consumer FROM postbox.queue_consumer WHERE renamed_to IS NULL").concat();
+        let _workers = Vec::from_iter(names.iter().map(|name| {
+            let types = Vec::from_iter(self.oracle.handlers[first_name(name)].keys().copied());
+            Program::new(name, &types).start(site)
+        }));
+
+        let is_applied = eventually(|| self.oracle.unapplied(site, published).is_empty());
+        assert!(
+            is_applied,
+            "seed {}: {:?}\n{}",
+            self.seed,
+            self.oracle.unapplied(site, published),
+            site.postbox("status")
+        );
+        self.oracle.assert_order(site);
+
+        self.oracle.require_earlier_events();
         let is_complete = eventually(|| {
-            // An event of a type that was rolled back holds up its aggregate until the old declaration's grace period ends.
-            // Resetting these times ends that period at once.
-            self.site.sql("UPDATE postbox.queue_declaration SET live_until_us = 0, replaced_us = 0");
-            if self.effects().len() == self.expected().len() {
-                return true;
+            for (_, hint) in
+                self.follow_check().lines().filter_map(|line| line.split_once("`postbox consumers backfill"))
+            {
+                let arguments = hint.split('`').next().unwrap().replace('\'', "");
+                site.postbox(&format!("consumers backfill{arguments} --yes"));
             }
-
-            let check = self.site.folder.run(&["check"]);
-            if check.code == Some(3) && check.stdout.contains("`postbox consumers take-back`") {
-                hints += 1;
-                self.take_back();
-            }
-            self.restart_refused_relays();
-            false
+            self.oracle.unapplied(site, published).is_empty()
         });
+        assert!(is_complete, "seed {}: no hint brings {:?}", self.seed, self.oracle.unapplied(site, published));
 
-        let state = || self.site.folder.run(&["check"]).stdout + &self.site.postbox("status");
-        let effects = self.effects();
-        let missing = Vec::from_iter(self.expected().into_iter().filter(|effect| !effects.contains(effect)));
-        assert!(is_complete, "seed {}: missing {missing:?}\n{}", self.seed, state());
-        assert_eq!(effects, self.expected(), "seed {}", self.seed);
+        let late = names.iter().filter(|name| site.worker_log(name).contains("they are late")).count();
+        println!("seed {}: passed with {published} events; {late} consumers had late ones", self.seed);
+    }
 
-        let repeated =
-            self.site.sql("SELECT consumer, number FROM effect GROUP BY consumer, number HAVING count(*) > 1");
-        assert!(repeated.is_empty(), "seed {}: {repeated:?}", self.seed);
-        println!("seed {}: passed with {} effects, after {hints} hints", self.seed, effects.len());
+    /// Returns the output of `postbox check`, and gets the stream going if it has stopped.
+    fn follow_check(&mut self) -> String {
+        let check = self.site.folder.run(&["check"]);
+        if check.code == Some(3) && check.stdout.contains("`postbox consumers take-back`") {
+            self.take_back();
+        }
+
+        self.restart_refused_relays();
+        check.stdout
     }
 
     /// Follows the hint of `check`: restarts the relays that have a broker without it, and runs `consumers take-back`.
@@ -258,30 +357,5 @@ impl Run<'_> {
         if !self.services.iter_mut().flatten().any(Replica::has_relay) {
             self.restart(0, 0, Replica::stop);
         }
-    }
-
-    /// Whether the consumer must have applied the event. An event from before its type's latest unbroken declaration is
-    /// optional.
-    fn is_required(&self, (consumer, number): &(String, usize)) -> bool {
-        let key = (consumer.clone(), TYPES[number % TYPES.len()]);
-        self.declared_since.get(&key).is_some_and(|first| number >= first)
-    }
-
-    fn expected(&self) -> Vec<(String, usize)> {
-        let consumers = BTreeSet::from_iter(self.declared_since.keys().map(|(consumer, _)| consumer));
-        let numbers = 0..self.next_number.load(SeqCst);
-        self.by_aggregate(consumers.into_iter().flat_map(|name| numbers.clone().map(|number| (name.clone(), number))))
-    }
-
-    fn effects(&self) -> Vec<(String, usize)> {
-        let rows = self.site.sql("SELECT consumer, number FROM effect ORDER BY id");
-        self.by_aggregate(rows.iter().map(|row| (row[0].clone(), row[1].parse().unwrap())))
-    }
-
-    /// Groups the required effects by consumer and aggregate, and keeps their order within each group.
-    fn by_aggregate(&self, effects: impl Iterator<Item = (String, usize)>) -> Vec<(String, usize)> {
-        let mut required = Vec::from_iter(effects.filter(|effect| self.is_required(effect)));
-        required.sort_by_key(|(consumer, number)| (consumer.clone(), number % AGGREGATES));
-        required
     }
 }

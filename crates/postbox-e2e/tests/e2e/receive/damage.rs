@@ -132,38 +132,52 @@ fn a_renamed_queue_is_not_replaced(server: Server) {
     assert_eq!(site.apply(1), "a1");
 }
 
+/// A site on MySQL whose queue has this version, and the consumer `billing`.
+#[cfg(feature = "server-tests")]
+fn site_at_version(version: usize) -> crate::support::site::Site {
+    use postbox::schema::{MYSQL, Part};
+
+    let site = crate::support::site::Site::new(Server::MySql);
+    site.folder.ok(&["migrate", "inbox"]);
+
+    let queue = MYSQL.iter().find(|part| part.name == "queue").unwrap();
+    let script = postbox_sources::mysql::script(&site.database, &Part { steps: &queue.steps[..version], ..*queue }, 0);
+    site.mysql().run("root", &script).unwrap();
+    site.call("subscribe('billing')").unwrap();
+    site
+}
+
 /// MySQL cannot replace a routine atomically.
 #[cfg(feature = "server-tests")]
 #[test]
 fn no_call_fails_while_mysql_replaces_the_routines() {
-    let site = QueueSite::direct(Server::MySql, "");
-    let calls = format!("{};", site.take_sql("'billing', 1")).repeat(500);
+    let dispatch = format!("dispatch_leases('billing', '{}', 'old', 1, '{{}}', 1, 1, '{{}}')", uuid::Uuid::now_v7());
 
-    std::thread::scope(|scope| {
-        let migrations = scope.spawn(|| {
-            for _ in 0..5 {
-                // This makes `migrate` repeat migration 6, which replaces routines. `failed_with(0, ..)` asserts success.
-                site.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 6");
-                site.folder.run(&["migrate"]).failed_with(0, &["from version 5"]);
+    for routine in ["take('billing', 1)", &dispatch].repeat(2) {
+        let site = site_at_version(5);
+        let calls = format!("CALL postbox.{routine};").repeat(500);
+        site.call(routine).unwrap();
+
+        std::thread::scope(|scope| {
+            // `failed_with(0, ..)` asserts success.
+            let migration = scope.spawn(|| site.folder.run(&["migrate", "queue"]).failed_with(0, &["from version 5"]));
+            while !migration.is_finished() {
+                site.sql(&calls);
             }
         });
-        while !migrations.is_finished() {
-            site.sql(&calls);
-        }
-    });
+    }
 }
 
 #[cfg(feature = "server-tests")]
 #[test]
 fn a_replaced_mysql_routine_keeps_its_grants() {
-    let site = QueueSite::direct(Server::MySql, "");
+    let site = site_at_version(5);
     let user = postbox_testkit::unique_name("receiver");
     site.sql(&format!("CREATE USER {user}; GRANT EXECUTE ON PROCEDURE postbox.queue_sweep TO {user}"));
     let granted = site.sql(&format!("SHOW GRANTS FOR {user}"));
 
-    // This repeats migration 6, which replaces `queue_sweep`. MySQL deletes the grants of a routine that is dropped.
-    site.sql("DELETE FROM postbox.migration WHERE part = 'queue' AND version >= 6");
-    site.folder.run(&["migrate"]).failed_with(0, &["from version 5"]);
+    // Migration 6 replaces `queue_sweep`. MySQL deletes the grants of a routine that is dropped.
+    site.folder.run(&["migrate", "queue"]).failed_with(0, &["from version 5"]);
 
     assert_eq!(site.sql(&format!("SHOW GRANTS FOR {user}")), granted);
 }

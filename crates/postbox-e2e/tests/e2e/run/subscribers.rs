@@ -84,7 +84,6 @@ fn services_that_share_a_database_get_every_event(server: Server) {
 
     // This relay stands by, so the first one must deliver to a consumer that its own options do not name.
     let shipping = start(&site.folder, &["--migrate", "--consumer", "shipping"], STOPS_CLEANLY);
-    shipping.stderr.wait_for("consumer billing has subscribed too");
     shipping.stderr.wait_for("consumer shipping subscribes now, and lacks");
     site.publish("both");
     until("shipping has the event", || queued(&site, "shipping") == ["both"]);
@@ -106,16 +105,22 @@ fn services_that_share_a_database_get_every_event(server: Server) {
     assert!(!site.folder.ok(&["status"]).stdout.contains("billing"));
 }
 
+/// Writes `sink.toml`, whose stream goes to the returned endpoint.
+fn write_webhook_file(site: &Site) -> std::net::TcpListener {
+    let endpoint = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let webhook = format!("url = 'http://{}/', secret = 'whsec_{}'", endpoint.local_addr().unwrap(), "abcd".repeat(8));
+    let config = format!("[stream.main]\nsink = 'webhook'\nwebhook = {{ {webhook}, allow_private = true }}");
+    std::fs::write(site.folder.file("sink.toml"), config).unwrap();
+    endpoint
+}
+
 fn a_stream_that_had_a_sink_is_not_taken_over(server: Server) {
     let site = empty_site(server);
     let mut without_file = start(&site.folder, &BILLING, STOPS_CLEANLY);
     without_file.stderr.wait_for("lease acquired");
 
     // As in a rolling deploy that adds a broker. The old replica stops delivering, and keeps its application running.
-    let endpoint = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let webhook = format!("url = 'http://{}/', secret = 'whsec_{}'", endpoint.local_addr().unwrap(), "abcd".repeat(8));
-    let config = format!("[stream.main]\nsink = 'webhook'\nwebhook = {{ {webhook}, allow_private = true }}");
-    std::fs::write(site.folder.file("sink.toml"), config).unwrap();
+    let _endpoint = write_webhook_file(&site);
 
     let with_file = start(&site.folder, &["--config", "sink.toml"], STOPS_CLEANLY);
     with_file.stderr.wait_for("lease acquired");
@@ -163,7 +168,7 @@ fn a_migration_can_subscribe_a_consumer(server: Server) {
     assert_eq!(site.sql(&format!("SELECT DISTINCT {policy} FROM postbox.queue_consumer")).len(), 1);
 
     // This configuration delivers nothing to the subscriber.
-    std::fs::write(site.folder.file("sink.toml"), "stream.main.sink = 'stdout'").unwrap();
+    let _endpoint = write_webhook_file(&site);
     let warning = "consumer billing has subscribed, but";
     assert!(site.folder.ok(&arguments(&["--config", "sink.toml"], "true")).stderr.contains(warning));
     assert!(site.folder.run(&["check", "--config", "sink.toml"]).stdout.contains(warning));

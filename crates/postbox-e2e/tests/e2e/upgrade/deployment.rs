@@ -38,10 +38,16 @@ pub(super) fn adopt(database: &Database, schema: &str, table: &str) {
 
 /// The queues must have the ids, lanes, order and content that the release stores for the same events.
 pub(super) fn assert_queued_as_released(version: Version, database: &Database, fixture: &str) {
+    assert_queued_with_more(version, database, fixture, &[]);
+}
+
+/// The same, but these `consumers` may have further events.
+pub(super) fn assert_queued_with_more(version: Version, database: &Database, fixture: &str, consumers: &[&str]) {
     // Later versions use the queries of version 4.
     let query = if database.is_mysql { "mysql-queued.sql" } else { "postgres-queued.sql" };
-    let queued = Vec::from_iter(database.sql(&Version(4).read(query)).iter().map(|row| row.join("\t")));
+    let mut queued = Vec::from_iter(database.sql(&Version(4).read(query)).iter().map(|row| row.join("\t")));
     let released = version.read(&format!("{fixture}.tsv"));
 
+    queued.retain(|row| released.contains(row) || !consumers.contains(&row.split('\t').next().unwrap()));
     assert_eq!(queued, Vec::from_iter(released.lines()));
 }

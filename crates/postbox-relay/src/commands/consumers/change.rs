@@ -4,12 +4,15 @@
 //! into one consumer's queue. A *take-back* lets the relay fill the queues directly again, after it has delivered to a
 //! broker.
 
-use super::{Add, Backfill, Change, Past, Remove, Rename};
+use super::{Add, Backfill, Change, Past, Remove, Rename, Selected, Set, TakeBack};
 use crate::failure::Failure;
-use crate::service::{BackfillRequest, Membership, Service};
+use crate::receive::advice::lateness;
+use crate::service::{BackfillRequest, Lists, Membership, Service};
 use crate::{console, identity};
 use postbox_sources::acts::Selection;
-use postbox_sources::internal::queue::{Names, Options};
+
+const START_AGAIN: &str =
+    "clear its data, and start it under a new name with `postbox consumers add NAME --since TIME`";
 
 impl Change {
     async fn open<'a>(&self, service: &'a Service, consumers: &[&str]) -> Result<Membership<'a>, Failure> {
@@ -32,23 +35,45 @@ impl Change {
     }
 }
 
-pub(super) async fn add(service: &Service, Add { name, types, topics, past, change }: Add) -> Result<(), Failure> {
-    let topics = Vec::from_iter(topics.iter().map(|topic| topic.trim().to_owned()));
-    let options = Options { event_types: Names::of(&types), topics: Names::of(&topics), ..Options::default() };
+impl Selected {
+    fn lists(self) -> Lists {
+        Lists { types: self.types, topics: self.topics.iter().map(|topic| topic.trim().to_owned()).collect() }
+    }
+}
 
+/// The rule for events that would come after newer ones: they need the operator's consent. `otherwise` ends the hint.
+fn require_order(consumer: &str, late: usize, allows_late: bool, otherwise: &str) -> Result<(), Failure> {
+    if late > 0 && !allows_late {
+        return Err(Failure::failed(format!("nothing was changed: {}", lateness(consumer, late)))
+            .remedy(format!("if its handlers tolerate that, add --allow-late; otherwise {otherwise}")));
+    } else if late > 0 {
+        console::warning(&lateness(consumer, late));
+    }
+    Ok(())
+}
+
+pub(super) async fn add(service: &Service, Add { name, selected, past, change }: Add) -> Result<(), Failure> {
+    let added = selected.lists();
     let mut membership = change.open(service, &[&name]).await?;
-    membership.plan_add(&name, &options).await?;
+    let (options, after) = membership.plan_add(&name, &added).await?;
 
+    if after.types.is_empty() && !added.types.is_empty() || after.topics.is_empty() && !added.topics.is_empty() {
+        console::warning(&format!(
+            "consumer {name} keeps {after}, because this command only adds; hint: `postbox consumers set` limits it"
+        ));
+    }
+
+    let preview = format!("add: consumer {name} gets {after} from now on");
     if past.since.is_some() {
         // The backfill declares the consumer itself, before it copies the events.
+        console::notice(&preview);
         let request = BackfillRequest { declaration: Some(options), ..past.request(name) };
         return run_backfill(membership, &request, &past, &change).await;
     }
 
-    let events = if types.is_empty() { "the events".into() } else { format!("the events of {}", types.join(", ")) };
-    if change.is_approved(&mut membership, &format!("add: consumer {name} gets {events} from now on")).await? {
+    if change.is_approved(&mut membership, &preview).await? {
         membership.add(&name, &options).await?;
-        console::notice("done: its queue fills until a worker takes the events");
+        console::notice("done: its queue keeps these events for its workers");
     }
     Ok(())
 }
@@ -97,30 +122,27 @@ async fn run_backfill(
     // An event is late if the consumer has applied a newer one of its aggregate. That is expected of events that the
     // consumer has ignored because of their type.
     let allows_late = past.allow_late || request.only_ignored;
-    if plan.late > 0 && !allows_late {
-        return Err(Failure::failed(format!("nothing was changed: {}", plan.lateness(name))).remedy(
-            "if its handlers tolerate that, add --allow-late; otherwise clear its data, and start it under a new name \
-             with `postbox consumers add NAME --since TIME`",
-        ));
-    } else if plan.late > 0 {
-        console::warning(&plan.lateness(name));
-    }
+    require_order(name, plan.late, allows_late, START_AGAIN)?;
 
     let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing.len());
     if change.is_approved(&mut membership, &preview).await? {
         let done = Box::pin(membership.backfill(request)).await?;
         // Workers may have applied newer events since the preview.
         if done.late > plan.late {
-            console::warning(&done.lateness(name));
+            console::warning(&lateness(name, done.late));
         }
         console::notice(&format!("done: queued {} events", done.missing.len()));
     }
     Ok(())
 }
 
-pub(super) async fn rename(service: &Service, Rename { old, new, change }: Rename) -> Result<(), Failure> {
+pub(super) async fn rename(service: &Service, Rename { old, new, allow_late, change }: Rename) -> Result<(), Failure> {
     let mut membership = change.open(service, &[&old, &new]).await?;
     let events = membership.plan_rename(&old, &new).await?;
+
+    let otherwise =
+        "look at the queued events with `postbox events list --state pending`, and correct their aggregates";
+    require_order(&new, membership.late_after_rename(&old, &new).await?, allow_late, otherwise)?;
 
     let effect = if membership.existing(&new).is_ok() { "is merged into the existing consumer" } else { "becomes" };
     let preview = format!(
@@ -134,8 +156,31 @@ pub(super) async fn rename(service: &Service, Rename { old, new, change }: Renam
     Ok(())
 }
 
-pub(super) async fn remove(service: &Service, Remove { name, change }: Remove) -> Result<(), Failure> {
+pub(super) async fn set(service: &Service, Set { name, selected, change }: Set) -> Result<(), Failure> {
+    let membership = change.open(service, &[&name]).await?;
+    set_lists(membership, &name, &selected.lists(), &change).await
+}
+
+async fn set_lists(mut membership: Membership<'_>, name: &str, lists: &Lists, change: &Change) -> Result<(), Failure> {
+    let plan = membership.plan_set(name, lists).await?;
+
+    let preview = format!("consumer {name} {plan}; {} stored events will not be applied", plan.given_up);
+    if change.is_approved(&mut membership, &preview).await? {
+        membership.set(name, lists, &plan).await?;
+        console::notice("done: the list is changed; a process that starts later adds its own types and topics again");
+    }
+    Ok(())
+}
+
+pub(super) async fn remove(service: &Service, Remove { name, selected, change }: Remove) -> Result<(), Failure> {
     let mut membership = change.open(service, &[&name]).await?;
+
+    let removed = selected.lists();
+    if removed != Lists::default() {
+        let kept = membership.without(&name, &removed)?;
+        return set_lists(membership, &name, &kept, &change).await;
+    }
+
     let events = membership.plan_remove(&name).await?;
 
     let preview = format!("remove: consumer {name} gets no more events, and its {events} queued events are deleted");
@@ -146,14 +191,20 @@ pub(super) async fn remove(service: &Service, Remove { name, change }: Remove) -
     Ok(())
 }
 
-pub(super) async fn take_back(service: &Service, change: Change) -> Result<(), Failure> {
+pub(super) async fn take_back(service: &Service, TakeBack { allow_late, change }: TakeBack) -> Result<(), Failure> {
     let mut membership = change.open(service, &[]).await?;
-    let Some(lines) = membership.plan_take_back().await? else {
-        console::notice("nothing to do: the stream already delivers to this database's consumers");
+    let Some(plan) = membership.plan_take_back().await? else {
+        console::notice(
+            "nothing to do: the stream already delivers to this database's consumers; hint: if one lacks events, see \
+             `postbox consumers backfill --help`",
+        );
         return Ok(());
     };
-    for line in &lines {
+    for line in &plan.lines {
         console::notice(line);
+    }
+    for (name, late) in &plan.late {
+        require_order(name, *late, allow_late, START_AGAIN)?;
     }
 
     let preview = "take back: a relay without a sink can then run the stream, and its broker gets no more events";

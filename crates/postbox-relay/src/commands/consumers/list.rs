@@ -1,7 +1,7 @@
 //! `postbox consumers list`: prints the consumers that each database stores, as a table or as JSON.
 //!
 //! A *declaration* says which topics and event types a consumer wants. It comes from a relay's configuration (a file or
-//! `--consumer`), a worker or SQL. `current()` returns all declarations that have not expired, and `configuration()` only
+//! `--consumer`), a worker or SQL. `current()` returns all declarations whose types count, and `configuration()` only
 //! the one in effect from a relay's configuration.
 //!
 //! Events reach a consumer through a broker, or the relay puts them directly into its queue, which is shown as `queue`.

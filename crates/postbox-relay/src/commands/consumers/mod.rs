@@ -15,12 +15,13 @@ use postbox_sources::acts::Moment;
     args_conflicts_with_subcommands = true,
     after_help = "\
 The database lists its consumers. A file, --consumer, a worker and a migration all declare into that list, and only
-`postbox consumers remove` takes a consumer out. Each change shows a preview, and is recorded in `postbox events log`.
+`remove` and `set` take something out. Each change shows a preview, and is recorded in `postbox events log`.
 
 Examples:
   postbox consumers
   postbox consumers add search --since 7d
   postbox consumers rename billing invoicing
+  postbox consumers remove mail --type order.refunded
   postbox consumers remove mail --dry-run"
 )]
 pub(crate) struct Args {
@@ -34,7 +35,7 @@ pub(crate) struct Args {
 enum Command {
     /// Show each consumer, its types and topics, and who declares it
     List(Format),
-    /// Declare a consumer, and optionally give it past events first
+    /// Declare a consumer or add to its types and topics, and optionally give it past events first
     #[command(after_help = "\
 Run this before the consumer's first worker starts. With --since, it gets the outbox's events from that time on, in
 order, and no other consumer gets them again.
@@ -55,14 +56,27 @@ Examples:
     /// Rename a consumer, which keeps its queue, inbox and position
     #[command(after_help = "\
 Run this before you deploy the new name. Workers with the old name get no more events. If the new name has already run,
-the two are merged, and no event that either has applied runs again.
+the two are merged, and no event that either has applied runs again. It refuses to put queued events after newer
+effects, unless you add --allow-late.
 
 Examples:
   postbox consumers rename billing invoicing")]
     Rename(Rename),
-    /// Remove a consumer that no process declares, and delete its queue
-    #[command(after_help = "Examples:\n  postbox consumers remove mail --why 'replaced by the notification service'")]
+    /// Remove some of a consumer's types or topics, or the whole consumer with its queue
+    #[command(after_help = "\
+Run this after the deploy, because a process that starts declares its consumer and its types again.
+
+Examples:
+  postbox consumers remove mail --type order.refunded
+  postbox consumers remove mail --why 'replaced by the notification service'")]
     Remove(Remove),
+    /// Replace a consumer's types, its topics or both
+    #[command(after_help = "\
+Use this to limit a consumer that gets all types or topics. Its stored events of other types are not applied.
+
+Examples:
+  postbox consumers set mail --type order.paid --type order.shipped")]
+    Set(Set),
     /// Let the stream deliver to the database's consumers again, after a broker
     #[command(after_help = "\
 Stop the relays that deliver to the broker first. Each consumer gets the events that it has not received from the outbox,
@@ -70,19 +84,15 @@ and a relay without a sink can then run the stream again.
 
 Examples:
   postbox consumers take-back --dry-run")]
-    TakeBack(Change),
+    TakeBack(TakeBack),
 }
 
 #[derive(Clone, Debug, clap::Args)]
 struct Add {
     /// The consumer's name
     name: String,
-    /// Only events of this type; repeat it for several
-    #[arg(long = "type", value_name = "TYPE", value_parser = one_type)]
-    types: Vec<String>,
-    /// Only these topics; separate several by commas
-    #[arg(long = "topic", value_name = "TOPIC", value_delimiter = ',')]
-    topics: Vec<String>,
+    #[command(flatten)]
+    selected: Selected,
     #[command(flatten)]
     past: Past,
     #[command(flatten)]
@@ -108,6 +118,9 @@ struct Rename {
     old: String,
     /// Its new name
     new: String,
+    /// Apply queued events even after newer events of their aggregates
+    #[arg(long)]
+    allow_late: bool,
     #[command(flatten)]
     change: Change,
 }
@@ -117,7 +130,39 @@ struct Remove {
     /// The consumer's name
     name: String,
     #[command(flatten)]
+    selected: Selected,
+    #[command(flatten)]
     change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Set {
+    /// The consumer's name
+    #[arg(requires = "Selected")]
+    name: String,
+    #[command(flatten)]
+    selected: Selected,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct TakeBack {
+    /// Deliver the missing events even after newer events of their aggregates
+    #[arg(long)]
+    allow_late: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
+struct Selected {
+    /// An event type; repeat it for several
+    #[arg(long = "type", value_name = "TYPE", value_parser = one_type)]
+    types: Vec<String>,
+    /// A topic; separate several by commas
+    #[arg(long = "topic", value_name = "TOPIC", value_delimiter = ',')]
+    topics: Vec<String>,
 }
 
 #[derive(Clone, Debug, clap::Args)]
@@ -164,6 +209,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
         Command::Backfill(args) => Box::pin(change::backfill(service, args)).await,
         Command::Rename(args) => Box::pin(change::rename(service, args)).await,
         Command::Remove(args) => Box::pin(change::remove(service, args)).await,
+        Command::Set(args) => Box::pin(change::set(service, args)).await,
         Command::TakeBack(args) => Box::pin(change::take_back(service, args)).await,
     }
 }

@@ -79,7 +79,6 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
     }
 
-    // Only a replay has notes. They concern the consumers that it reaches.
     for note in service.notes_on(&plan).await {
         console::notice(&note);
     }

@@ -7,6 +7,7 @@ use super::change::events;
 use crate::commands::confirm::Confirm;
 use crate::commands::output::{print, print_json};
 use crate::failure::Failure;
+use crate::receive::advice::lateness;
 use crate::service::{BackfillRequest, OperationRequest, Service};
 use crate::{console, identity};
 use postbox_sources::acts::{Selection, Verb};
@@ -67,7 +68,7 @@ pub(super) async fn run(
     let mut warnings = Vec::from_iter(plan.left_out(name));
     // An event is late if the consumer has already applied a newer one of its aggregate.
     if plan.late > 0 {
-        warnings.push(plan.lateness(name));
+        warnings.push(lateness(name, plan.late));
     }
     if request.allows_repeats {
         // The notes say how far back the inbox has forgotten events. Without `--since`, the replay reaches back to 1970.

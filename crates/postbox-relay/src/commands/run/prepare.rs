@@ -100,7 +100,6 @@ async fn attempt(settings: &Settings, args: &Args) -> Result<(), Error> {
 
     service.warn_of_missing_commit_order().await;
     note_late_consumers(settings, &earlier);
-    note_other_consumers(settings, &earlier);
     for advice in service.unserved_subscribers(&earlier).await {
         console::warning(&advice.to_string());
     }
@@ -134,21 +133,5 @@ fn note_late_consumers(settings: &Settings, earlier: &Roster) {
                  `postbox consumers backfill {quoted} --since 7d`"
             ));
         }
-    }
-}
-
-/// A consumer stays listed after its name has left the configuration, and its queue then grows.
-fn note_other_consumers(settings: &Settings, roster: &Roster) {
-    if settings.receive.is_empty() || !settings.fills_queues(MAIN_STREAM) {
-        return;
-    }
-
-    let names = roster.consumers.iter().filter(|consumer| consumer.gets(MAIN_STREAM)).map(|consumer| &consumer.name);
-    for name in names.filter(|name| !settings.receive.contains_key(*name)) {
-        console::notice(&format!(
-            "note: consumer {name} has subscribed too; hint: once it has no worker any more, run `postbox consumers \
-             remove {}`",
-            shell_quote(name)
-        ));
     }
 }

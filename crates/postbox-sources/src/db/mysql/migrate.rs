@@ -7,7 +7,7 @@
 //! The table `migration`, also called the ledger, records the finished steps.
 
 use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, is_lock_timeout, number};
-use super::queue_lock::lock_queue;
+use super::queue_lock::{lock_queue, wait_for_workers};
 use super::script::{checksum, create_ledger, quote, record};
 use super::target::Target;
 use super::{catalog, replacement};
@@ -31,6 +31,9 @@ const KEEPS_OWNER_FROM: [(&str, i32, &str); 2] = [("queue", 5, "take"), ("inbox"
 
 /// The step that adds the table `inbox_horizon`.
 const HORIZON_STEP: (&str, i32) = ("inbox", 3);
+
+/// The step that adds the table `queue_unhandled`, and replaces routines that workers call directly.
+const UNHANDLED_STEP: (&str, i32) = ("queue", 7);
 
 /// The step that only adds an index, without which the outbox still works.
 const OPTIONAL_STEP: (&str, i32) = ("outbox", 2);
@@ -90,8 +93,16 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
             let locked = if part.name == "queue" { Some(lock_queue(target, database).await?) } else { None };
             let grants = replacement::grants(conn, database).await;
 
+            let adds_unhandled = (part.name, step.version) == UNHANDLED_STEP;
+            if adds_unhandled {
+                wait_for_workers(conn, database).await?;
+            }
+
             let applied = Step { conn, database, part, step }.apply().await;
             replacement::restore_grants(conn, database, &grants).await;
+            if adds_unhandled {
+                replacement::copy_table_grants(conn, database, "queue", "queue_unhandled").await;
+            }
             if let Some(locked) = locked {
                 let _ = locked.disconnect().await;
             }

@@ -7,6 +7,10 @@ use super::target::Target;
 use mysql_async::Conn;
 use mysql_async::prelude::Queryable;
 use postbox_engine::SourceError;
+use std::time::Duration;
+
+/// A running worker calls the database once a second.
+const CALL_INTERVAL_MAX: Duration = Duration::from_millis(1_300);
 
 /// Returns a connection whose open transaction holds all of those rows. Without the table, nobody can use the queue.
 pub(super) async fn lock_queue(target: &Target, database: &str) -> Result<Conn, SourceError> {
@@ -20,4 +24,16 @@ pub(super) async fn lock_queue(target: &Target, database: &str) -> Result<Conn, 
         }
     }
     Ok(conn)
+}
+
+/// Gives each running worker the time to make its next call, which then waits for the lock. The routine that it has called
+/// can be replaced meanwhile.
+pub(super) async fn wait_for_workers(conn: &mut Conn, database: &str) -> Result<(), SourceError> {
+    let find_worker = format!("SELECT 1 FROM {}.queue_worker LIMIT 1", quote(database));
+    let worker: Option<u8> = conn.query_first(find_worker).await.map_err(|error| failed("lock the queue", error))?;
+
+    if worker.is_some() {
+        tokio::time::sleep(CALL_INTERVAL_MAX).await;
+    }
+    Ok(())
 }

@@ -124,6 +124,10 @@ fn part_grants_sql(schema: &str, part: &str, service: &str) -> String {
              GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue_declaration, {schema}.queue_ignored TO {service};\n\
              EXCEPTION WHEN undefined_table THEN NULL;\n\
              END;\n\
+             BEGIN\n\
+             GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue_unhandled TO {service};\n\
+             EXCEPTION WHEN undefined_table THEN NULL;\n\
+             END;\n\
              EXCEPTION WHEN undefined_table THEN NULL; -- the migration that adds these tables also grants them\n\
              END $postbox$;\n"
         ),

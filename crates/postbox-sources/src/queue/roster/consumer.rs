@@ -1,6 +1,8 @@
-//! Which events a stored consumer gets: all that any of its declarations asks for.
+//! Which events a stored consumer gets: all that any of its declarations has asked for.
 
 use super::declaration::{Declaration, DeclarerKind, Names, Options};
+use crate::admin::ErrorMatch;
+use crate::queue::Unlisted;
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
@@ -13,15 +15,18 @@ pub struct StoredConsumer {
     /// `None` if it has never subscribed.
     pub is_subscribed: Option<bool>,
     pub renamed_to: Option<String>,
-    /// The types whose events wait for a handler. A worker ignores an event of another type, unless it has a handler.
+    /// The types whose events wait for a handler. An empty list stands for all. Without a list, such an event fails.
     pub listed_types: Option<BTreeSet<String>>,
     /// The columns of its retry policy, by name.
     pub policy: Map<String, Value>,
-    /// Lapsed ones too.
     pub declarations: Vec<Declaration>,
     pub has_live_worker: bool,
     pub has_live_receiver: bool,
-    pub(super) revision: i64,
+    /// Whether the queue is new enough to give a worker only its own types, and to let other events step aside.
+    pub can_step_aside: bool,
+    /// Whether workers are running, and each of them gets only some types.
+    pub(super) has_filtering_workers: bool,
+    pub(in crate::queue) revision: i64,
 }
 
 impl StoredConsumer {
@@ -30,7 +35,7 @@ impl StoredConsumer {
         StoredConsumer { name: name.into(), is_subscribed: Some(true), ..StoredConsumer::default() }
     }
 
-    /// The declarations that have not lapsed.
+    /// The declarations whose types and topics count.
     pub fn current(&self) -> impl Iterator<Item = &Declaration> {
         self.declarations.iter().filter(|declaration| declaration.lapsed_at.is_none())
     }
@@ -40,11 +45,9 @@ impl StoredConsumer {
         self.highest(|kind| kind == DeclarerKind::File).map(|declaration| &declaration.options)
     }
 
-    /// The options of the file or the `--consumer` that counts, unless it has lapsed.
+    /// The options of the file or the `--consumer` that counts, unless workers have taken its place.
     pub fn configuration(&self) -> Option<&Options> {
-        self.highest(DeclarerKind::is_configured)
-            .filter(|it| it.lapsed_at.is_none())
-            .map(|declaration| &declaration.options)
+        self.highest(DeclarerKind::is_configured).filter(|it| it.is_in_place()).map(|declaration| &declaration.options)
     }
 
     pub(super) fn highest(&self, has_kind: impl Fn(DeclarerKind) -> bool) -> Option<&Declaration> {
@@ -53,9 +56,10 @@ impl StoredConsumer {
     }
 
     /// Whether a configuration sends it this stream of its own database. A worker names no streams, so the last
-    /// configuration counts even after it lapses.
+    /// configuration always counts.
     pub fn declares_stream(&self, stream: &str) -> bool {
-        let mut declarations = self.current().chain(self.highest(DeclarerKind::is_configured));
+        let present = self.current().filter(|declaration| declaration.is_in_place() || declaration.is_recent);
+        let mut declarations = present.chain(self.highest(DeclarerKind::is_configured));
         declarations.any(|declaration| declaration.options.has_stream(stream))
     }
 
@@ -82,31 +86,83 @@ impl StoredConsumer {
             || self.declarations.iter().any(|declaration| declaration.is_live)
     }
 
+    /// Whether processes have declared it, and none runs. A consumer that only SQL declares has none that could stop.
+    pub fn is_stopped(&self) -> bool {
+        !self.is_attended() && self.declarations.iter().any(|declaration| declaration.kind != DeclarerKind::Sql)
+    }
+
     /// The patterns of the topics that it gets from this stream. `None` means all.
     pub fn topics(&self, stream: &str) -> Option<Vec<String>> {
+        let declarations = self.topic_declarations(stream);
+
+        // A list limits the topics only while somebody still states one.
+        let has_list = declarations.iter().any(|it| it.is_in_place() && !it.options.topics.is_unset());
+        selection(&declarations, |options| &options.topics).filter(|_| has_list)
+    }
+
+    /// The topics that are declared now, if the topics or routes of replaced declarations bring the consumer more.
+    pub fn narrower_topics(&self, stream: &str) -> Option<Vec<String>> {
+        let (present, replaced): (Vec<_>, Vec<_>) =
+            self.topic_declarations(stream).into_iter().partition(|declaration| declaration.is_in_place());
+        let topics = selection(&present, |options| &options.topics)?;
+
+        let routes = Vec::from_iter(present.iter().filter_map(|it| it.options.routes.get(stream)));
+        let mut earlier_routes = replaced.iter().filter_map(|it| it.options.routes.get(stream));
+        let has_other_routes = self.file() == self.configuration() && earlier_routes.any(|it| !routes.contains(&it));
+
+        // A receiver reads the topics of its own file.
+        let has_broker = present.iter().any(|declaration| declaration.options.broker.is_some());
+        (!has_broker && (has_other_routes || self.topics(stream).as_ref() != Some(&topics))).then_some(topics)
+    }
+
+    fn topic_declarations(&self, stream: &str) -> Vec<&Declaration> {
         // A subscription without a declaration asks for all topics, whichever of them its broker is going to carry.
-        let applies = |declaration: &&Declaration| match declaration.kind.is_configured() {
-            true if self.is_subscribed == Some(true) => declaration.options.is_fed_by(stream),
-            true => declaration.options.has_stream(stream),
+        let applies = |it: &&Declaration| match it.kind.is_configured() {
+            true if self.is_subscribed == Some(true) || !it.is_in_place() => it.options.is_fed_by(stream),
+            true => it.options.has_stream(stream),
             false => true,
         };
-        let declarations = Vec::from_iter(self.current().filter(applies));
-
-        let topics = union(&declarations, |options| &options.topics)?;
-        (!asks_for_all(&declarations, |options| &options.topics)).then(|| Vec::from_iter(topics))
+        self.current().filter(applies).collect()
     }
 
-    /// The types of the events that enter its queue. `None` means all.
+    /// The types that it lists. `None` means all.
     pub fn event_types(&self) -> Option<Vec<String>> {
-        let declarations = Vec::from_iter(self.current());
-
-        let types = self.declared_types()?;
-        (!asks_for_all(&declarations, |options| &options.event_types)).then(|| Vec::from_iter(types))
+        selection(&Vec::from_iter(self.current()), |options| &options.event_types)?;
+        self.named_types().map(Vec::from_iter)
     }
 
-    pub(super) fn declared_types(&self) -> Option<BTreeSet<String>> {
-        union(&Vec::from_iter(self.current()), |options| &options.event_types)
+    /// The types that anybody has named, even if it also gets all others.
+    pub fn named_types(&self) -> Option<BTreeSet<String>> {
+        let declared = union(&Vec::from_iter(self.current()), |options| &options.event_types);
+        declared.into_iter().chain(self.listed_types.clone()).reduce(|declared, listed| &declared | &listed)
     }
+
+    /// The types that its workers never ignore. `None` means all.
+    pub(in crate::queue) fn wanted_types(&self) -> Option<&BTreeSet<String>> {
+        let wants_all = asks_for_all(&Vec::from_iter(self.current()), |options| &options.event_types);
+        self.listed_types.as_ref().filter(|_| !(wants_all && self.can_step_aside))
+    }
+
+    pub fn unlisted(&self) -> Unlisted {
+        let has_declaring_workers = self.current().any(|declaration| declaration.kind == DeclarerKind::Worker);
+
+        match (has_declaring_workers && self.can_step_aside, self.has_filtering_workers) {
+            (false, _) => Unlisted::Ignore,
+            (true, false) => Unlisted::Keep,
+            (true, true) => Unlisted::KeepNewTypes,
+        }
+    }
+}
+
+/// Whether an entry of `topics` selects a topic.
+pub fn topic_matches(pattern: &str, topic: &str) -> bool {
+    // `>` is a NATS wildcard. `ErrorMatch` is used only for its patterns, in which `*` matches any text.
+    pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic)
+}
+
+/// What these declarations ask for together. `None` means all names.
+fn selection(declarations: &[&Declaration], names: fn(&Options) -> &Names) -> Option<Vec<String>> {
+    union(declarations, names).filter(|_| !asks_for_all(declarations, names)).map(Vec::from_iter)
 }
 
 /// `None` if no declaration lists a name.

@@ -4,6 +4,9 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use uuid::Uuid;
 
+/// The time that a relay may take to restart, in microseconds.
+pub(super) const RESTART_US: i64 = 5 * 60 * 1_000_000;
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DeclarerKind {
     /// A table `[receive.NAME]`.
@@ -106,7 +109,7 @@ impl Options {
     }
 }
 
-/// The columns of `queue_consumer` that a declaration can set, with the defaults that return when a key leaves a file.
+/// The columns of `queue_consumer` that a declaration can set, with the defaults that return once none does.
 pub(super) fn policy_columns() -> [(&'static str, Option<Value>); 6] {
     [
         ("attempts_max", Some(json!(10))),
@@ -123,14 +126,18 @@ pub(super) fn policy_columns() -> [(&'static str, Option<Value>); 6] {
 pub struct Declaration {
     pub kind: DeclarerKind,
     pub options: Options,
-    /// When any process first declared these options. It tells a new release from an old replica that restarts.
+    /// When any process first declared these options.
     pub first_at: i64,
     pub live_until: i64,
+    /// When a relay of release 0.5.0 ended it. It then only says which events the consumer was owed.
     pub lapsed_at: Option<i64>,
     /// Whether its process still runs.
     pub is_live: bool,
+    /// Whether its process has run within [`RESTART_US`].
+    pub(super) is_recent: bool,
     pub(super) declarer: Uuid,
     pub(super) declared_at: i64,
+    /// Since when another file or SQL call is in its place. Its types and topics still count.
     pub(super) replaced_at: Option<i64>,
     /// Its worker has not left. A worker declares only once, so a silent one still needs this row.
     pub(super) has_worker: bool,
@@ -146,6 +153,7 @@ impl Declaration {
             live_until: now,
             lapsed_at: None,
             is_live: false,
+            is_recent: true,
             declarer: Uuid::now_v7(),
             declared_at: now,
             replaced_at: None,
@@ -153,9 +161,14 @@ impl Declaration {
         }
     }
 
-    /// Where declarations disagree, the highest wins: the newest release that runs, or else the last one that ran.
+    /// Whether nothing has taken its place.
+    pub fn is_in_place(&self) -> bool {
+        self.lapsed_at.is_none() && self.replaced_at.is_none()
+    }
+
+    /// Where declarations disagree, the highest wins. Those of running processes come first, and then the latest.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        let time = if self.is_live { self.first_at } else { self.declared_at };
-        (self.is_live, self.lapsed_at.is_none(), time, self.declarer)
+        let ended_at = self.lapsed_at.or(self.replaced_at).unwrap_or(i64::MAX);
+        (self.is_live, ended_at, self.declared_at, self.declarer)
     }
 }

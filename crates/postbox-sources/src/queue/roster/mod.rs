@@ -1,8 +1,9 @@
 //! The roster: the list of consumers that a database stores, with what each process has declared about them.
 //!
-//! `consumer` says which events the declarations ask for, and `review` when one lapses. Both are pure. `read` loads the
-//! roster, and `write` stores a process's declarations and the result of a review.
+//! `consumer` says which events the declarations ask for, `additions` since when, and `review` which policy follows from
+//! them. All three are pure. `read` loads the roster, and `write` stores a process's declarations and the result of a review.
 
+mod additions;
 mod consumer;
 mod declaration;
 mod read;
@@ -11,7 +12,8 @@ mod review;
 mod tests;
 mod write;
 
-pub use consumer::{MAIN_STREAM, StoredConsumer};
+pub use additions::Additions;
+pub use consumer::{MAIN_STREAM, StoredConsumer, topic_matches};
 pub use declaration::{Declaration, DeclarerKind, Names, Options};
 pub use write::OwnDeclaration;
 

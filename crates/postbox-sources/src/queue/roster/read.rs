@@ -1,11 +1,12 @@
 //! Reads the roster, from any version of the queue.
 
-use super::declaration::policy_columns;
+use super::declaration::{RESTART_US, policy_columns};
 use super::{Declaration, DeclarerKind, Options, Roster, StoredConsumer};
 use crate::db::sql::{Dialect, Row};
 use crate::error::refused;
+use crate::queue::unlisted::HEARTBEAT_AGE_MAX;
 use crate::queue::workers::SILENCE_MAX;
-use crate::queue::{Link, Queue, version};
+use crate::queue::{Link, Queue, Unlisted, version};
 use postbox_engine::SourceError;
 use serde_json::json;
 
@@ -28,7 +29,7 @@ impl Link {
 
         let rows = self.query(ACTION, statements.join(";")).await?;
         let now = rows[0].int(1);
-        let guard = format!("({}) = {version} AND {digest} = '{}'", queue.version_sql(), rows[0].text(0));
+        let mut guard = format!("({}) = {version} AND {digest} = '{}'", queue.version_sql(), rows[0].text(0));
 
         let mut consumers: Vec<StoredConsumer> = Vec::new();
         for row in &rows[1..] {
@@ -37,6 +38,10 @@ impl Link {
             } else if let Some(owner) = consumers.iter_mut().find(|consumer| consumer.name == row.text(1)) {
                 owner.declarations.push(declaration(row, now)?);
             }
+        }
+
+        for consumer in consumers.iter().filter(|consumer| consumer.unlisted() == Unlisted::KeepNewTypes) {
+            guard += &format!(" AND {}", queue.has_filtering_workers_sql(&queue.dialect.literal(&consumer.name)));
         }
         Ok(Roster { consumers, now, guard: Some(guard), version })
     }
@@ -62,14 +67,33 @@ impl Queue {
         format!("(SELECT concat(count(*), '/', coalesce({sum}, 0)) FROM {}.queue_consumer l)", self.schema)
     }
 
-    /// The policy's columns come last, in the order of `policy_columns`.
+    /// Whether workers of the consumer `name` are running, and each of them gets only some types.
+    fn has_filtering_workers_sql(&self, name: &str) -> String {
+        format!(
+            "(SELECT count(*) > 0 AND count(*) = count(w.event_types)
+              FROM {schema}.queue_worker w
+              WHERE w.consumer = {name} AND w.seen_at > {now} - INTERVAL '{seconds}' SECOND)",
+            schema = self.schema,
+            now = self.now_sql(),
+            seconds = HEARTBEAT_AGE_MAX.as_secs(),
+        )
+    }
+
+    /// The policy's columns are in the order of `policy_columns`. The last column is null on an older queue.
     fn consumer_rows_sql(&self, version: i32) -> String {
+        let has_filtering_workers = if version >= self.unhandled_version() {
+            self.dialect.flag(&self.has_filtering_workers_sql("c.consumer"))
+        } else {
+            "NULL".into()
+        };
+
         format!(
             "SELECT 'consumer', c.consumer, {new_columns}, c.event_types,
                CASE WHEN c.is_subscribed THEN 1 WHEN NOT c.is_subscribed THEN 0 END,
                (SELECT {seen_at} FROM {schema}.queue_worker w WHERE w.consumer = c.consumer),
                (SELECT r.expires_us FROM {schema}.queue_receiver r WHERE r.consumer = c.consumer),
-               c.attempts_max, c.backoff_ms, c.backoff_max_ms, c.lease_ms, {dead_blocks}, {refuses_commit}
+               c.attempts_max, c.backoff_ms, c.backoff_max_ms, c.lease_ms, {dead_blocks}, {refuses_commit},
+               {has_filtering_workers}
              FROM {schema}.queue_consumer c
              ORDER BY c.consumer",
             new_columns = if version >= version::DECLARATIONS { "c.revision, c.renamed_to" } else { "0, NULL" },
@@ -112,6 +136,8 @@ fn consumer(row: &Row, now: i64) -> Result<StoredConsumer, SourceError> {
         is_subscribed: row.optional_int(5).map(|flag| flag == 1),
         has_live_worker: alive_until(row.micros(6)) > now,
         has_live_receiver: row.optional_int(7) > Some(now),
+        can_step_aside: row.optional_int(14).is_some(),
+        has_filtering_workers: row.flag(14),
         policy: columns.into_iter().zip(numbers.chain(flags)).collect(),
         declarations: Vec::new(),
     })
@@ -138,6 +164,7 @@ fn declaration(row: &Row, now: i64) -> Result<Declaration, SourceError> {
         replaced_at: row.optional_int(8),
         lapsed_at: row.optional_int(9),
         is_live: live_until > now,
+        is_recent: live_until > now - RESTART_US,
         has_worker: row.micros(10).is_some(),
     })
 }

@@ -1,133 +1,112 @@
-//! Decides which declarations lapse, and derives a consumer's stored policy from the others.
-//!
-//! A declaration stays while its process runs. After that, it lapses at once if a newer release has replaced it, and
-//! after a grace period if anything else has, as in a rollback. One that nothing has replaced never lapses.
+//! Derives a consumer's stored policy and list of types from its declarations. A review never takes a type or a topic away.
 
 use super::consumer::{MAIN_STREAM, StoredConsumer};
-use super::declaration::{Declaration, DeclarerKind, policy_columns};
-use std::cmp::Reverse;
-
-/// Covers the restart of a new replica beside old ones. After a rollback, events of a new type wait this long.
-pub(super) const GRACE_US: i64 = 5 * 60 * 1_000_000;
-/// A lapsed declaration still identifies an old release, and says which events the consumer was owed.
-const LAPSED_RETENTION_US: i64 = 7 * 86_400 * 1_000_000;
+use super::declaration::{Declaration, DeclarerKind, Names, Options, RESTART_US, policy_columns};
+use std::collections::BTreeSet;
 
 /// The consumer as it should be stored at `now`.
 pub(super) fn review(stored: &StoredConsumer, now: i64) -> StoredConsumer {
     let mut consumer = stored.clone();
-    if stored.declarations.is_empty() {
-        return consumer;
-    }
-
     merge_repeats(&mut consumer.declarations);
-    apply_policy(&mut consumer);
 
     let before = consumer.clone();
     for declaration in &mut consumer.declarations {
-        age(declaration, &before, now);
-    }
+        if declaration.is_live {
+            declaration.lapsed_at = None;
+        }
 
-    // A list from an earlier release stays until a file or another list takes its place.
-    let sets_types = |declaration: &Declaration| {
-        declaration.kind == DeclarerKind::File || !declaration.options.event_types.is_unset()
-    };
-    if consumer.declarations.iter().any(sets_types) {
-        consumer.listed_types = consumer.declared_types();
+        if declaration.is_live || declaration.kind == DeclarerKind::Worker {
+            declaration.replaced_at = None;
+        } else if declaration.is_in_place() && before.declarations.iter().any(|other| replaces(other, declaration)) {
+            declaration.replaced_at = Some(now);
+        }
     }
+    apply_policy(&mut consumer);
+
+    // The handlers of a topic may have gone together with it, and its events must not fail for that reason.
+    let has_dropped_topics = consumer.can_step_aside && consumer.narrower_topics(MAIN_STREAM).is_some();
+    consumer.listed_types = consumer.named_types().or(has_dropped_topics.then(BTreeSet::new));
 
     let has_moved = subscribes(&before) == Some(true) && subscribes(&consumer) == Some(false);
     consumer.is_subscribed.take_if(|is_subscribed| *is_subscribed && has_moved);
-
-    forget_lapsed(&mut consumer, now);
     consumer
 }
 
-/// Each start of a process adds a row. Equal ones share their first time, and only those in use and the highest stay.
+/// Each start of a process adds a row. A row that is no longer in use goes if a higher one says the same, and that one
+/// inherits its first time.
 fn merge_repeats(declarations: &mut Vec<Declaration>) {
     let all = declarations.clone();
 
     declarations.retain_mut(|declaration| {
-        let is_equal = |other: &&Declaration| other.kind == declaration.kind && other.options == declaration.options;
-        let first_at = all.iter().filter(is_equal).map(|other| other.first_at).min();
-        let is_highest = all.iter().filter(is_equal).all(|other| other.rank() <= declaration.rank());
+        let first_at = all.iter().filter(|other| includes(declaration, other)).map(|other| other.first_at).min();
+        let is_repeated = all.iter().any(|other| other.rank() > declaration.rank() && includes(other, declaration));
 
         declaration.first_at = first_at.unwrap_or(declaration.first_at);
-        is_highest || declaration.is_live || declaration.has_worker
+        !is_repeated || declaration.is_live || declaration.has_worker
     });
 }
 
-/// The highest declaration with a value sets each column. Only a key that was removed from a file returns to its default.
-fn apply_policy(consumer: &mut StoredConsumer) {
-    let last_file = consumer.highest(|kind| kind == DeclarerKind::File).map(|file| file.declarer);
-    let is_former_file = |declaration: &Declaration| {
-        declaration.kind == DeclarerKind::File && !declaration.is_live && Some(declaration.declarer) != last_file
-    };
+/// Whether both are equal, apart from further types of a worker.
+fn includes(wider: &Declaration, other: &Declaration) -> bool {
+    let Options { event_types, topics, policy, .. } = &wider.options;
 
-    let mut ranked = Vec::from_iter(consumer.current().cloned());
-    ranked.sort_by_key(|declaration| (is_former_file(declaration), Reverse(declaration.rank())));
-
-    for (column, default) in policy_columns() {
-        let Some(highest) = ranked.iter().find(|declaration| declaration.options.policy.contains_key(column)) else {
-            continue;
-        };
-
-        let value = if is_former_file(highest) { default } else { highest.options.policy.get(column).cloned() };
-        consumer.policy.extend(value.map(|value| (column.to_owned(), value)));
+    match (wider.kind, event_types, &other.options.event_types) {
+        _ if wider.kind != other.kind => false,
+        (DeclarerKind::Worker, Names::Only(more), Names::Only(fewer)) => {
+            let has_types = fewer.iter().all(|name| more.contains(name));
+            has_types && *topics == other.options.topics && *policy == other.options.policy
+        }
+        _ => wider.options == other.options,
     }
 }
 
-fn age(declaration: &mut Declaration, consumer: &StoredConsumer, now: i64) {
-    if declaration.is_live {
-        declaration.replaced_at = None;
-        declaration.lapsed_at = None;
-    }
-    if declaration.is_live || declaration.lapsed_at.is_some() {
-        return;
-    }
-
-    let successors = Vec::from_iter(consumer.current().filter(|other| replaces(other, declaration)));
-    let has_newer_release =
-        successors.iter().any(|other| other.kind == declaration.kind && other.first_at > declaration.first_at);
-
-    let is_replaced = match declaration.kind {
-        // SQL has no process, so nothing shows that an older statement is more than a restart.
-        DeclarerKind::Sql => false,
-        // The running worker may declare nothing.
-        DeclarerKind::Worker => consumer.has_live_worker || !successors.is_empty(),
-        DeclarerKind::File | DeclarerKind::Option => !successors.is_empty(),
-    };
-    declaration.replaced_at = is_replaced.then(|| declaration.replaced_at.unwrap_or(now));
-
-    if has_newer_release || declaration.replaced_at.is_some_and(|at| now - at >= GRACE_US) {
-        declaration.lapsed_at = Some(now);
-    }
-}
-
-/// Whether `other` has run since `ended`, in its place.
+/// Whether `other` has taken the place of a declaration that has no running process.
 fn replaces(other: &Declaration, ended: &Declaration) -> bool {
-    let is_later = other.is_live || other.declared_at > ended.declared_at;
-    let has_its_role = match ended.kind {
-        DeclarerKind::Sql => other.kind == DeclarerKind::Sql && other.options.covers(&ended.options),
-        DeclarerKind::Worker => other.kind == DeclarerKind::Worker,
-        DeclarerKind::File | DeclarerKind::Option => other.kind != DeclarerKind::Sql,
+    let is_later = other.is_live || other.is_in_place() && other.declared_at > ended.declared_at;
+
+    match (ended.kind, other.kind) {
+        // A call that repeats older options may come from an old replica, so it only adds.
+        (DeclarerKind::Sql, DeclarerKind::Sql) => {
+            is_later && other.first_at > ended.first_at && other.options.covers(&ended.options)
+        }
+        (DeclarerKind::Sql, _) | (_, DeclarerKind::Sql) => false,
+        (_, DeclarerKind::Worker) => other.live_until > ended.live_until + RESTART_US,
+        (_, DeclarerKind::File | DeclarerKind::Option) => is_later,
+    }
+}
+
+/// The running processes, SQL, the last file and the last worker set the policy, and the highest of them wins. A value
+/// that only some other declaration has asked for returns to its default.
+fn apply_policy(consumer: &mut StoredConsumer) {
+    let last_file = consumer.highest(|kind| kind == DeclarerKind::File);
+    let workers = consumer.current().filter(|declaration| declaration.kind == DeclarerKind::Worker);
+    let last_worker = workers.max_by_key(|worker| (worker.live_until, worker.declared_at));
+    let has_running_worker = last_worker.is_some_and(|worker| worker.is_live);
+
+    let counts = |it: &&Declaration| {
+        it.is_live || it.kind == DeclarerKind::Sql || Some(*it) == last_file || Some(*it) == last_worker
     };
+    let (present, mut former): (Vec<_>, Vec<_>) = consumer.declarations.iter().partition(counts);
 
-    is_later && has_its_role
+    // What release 0.5.0 has left behind stays until a worker states its policy.
+    former.retain(|declaration| declaration.lapsed_at.is_none() || has_running_worker);
+
+    let mut policy = consumer.policy.clone();
+    for (column, default) in policy_columns() {
+        let setters = present.iter().filter(|declaration| declaration.options.policy.contains_key(column));
+        let is_left_over = former.iter().any(|it| it.options.policy.get(column) == consumer.policy.get(column));
+
+        let value = match setters.max_by_key(|declaration| declaration.rank()) {
+            Some(highest) => highest.options.policy.get(column).cloned(),
+            None => default.filter(|_| is_left_over),
+        };
+        policy.extend(value.map(|value| (column.to_owned(), value)));
+    }
+    consumer.policy = policy;
 }
 
-/// Whether a current configuration subscribes the consumer. `None` if it has none.
+/// Whether a configuration that is in place subscribes the consumer. `None` if it has none.
 fn subscribes(consumer: &StoredConsumer) -> Option<bool> {
-    let configured = consumer.current().filter(|declaration| declaration.kind.is_configured());
+    let configured = consumer.current().filter(|it| it.kind.is_configured() && it.is_in_place());
     configured.map(|declaration| declaration.options.is_fed_by(MAIN_STREAM)).max()
-}
-
-fn forget_lapsed(consumer: &mut StoredConsumer, now: i64) {
-    let still_used =
-        [consumer.highest(|kind| kind == DeclarerKind::File), consumer.highest(DeclarerKind::is_configured)];
-    let still_used = still_used.map(|declaration| Some(declaration?.declarer));
-
-    consumer.declarations.retain(|declaration| {
-        let is_recent = declaration.lapsed_at.is_none_or(|at| now - at < LAPSED_RETENTION_US);
-        is_recent || still_used.contains(&Some(declaration.declarer))
-    });
 }

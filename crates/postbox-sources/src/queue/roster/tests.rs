@@ -1,8 +1,11 @@
 use super::DeclarerKind::{self, File, Option as Flag, Sql, Worker};
-use super::review::{GRACE_US, review};
-use super::{Declaration, StoredConsumer};
+use super::declaration::RESTART_US;
+use super::review::review;
+use super::{Additions, Declaration, MAIN_STREAM, StoredConsumer};
 use serde_json::{Value, json};
 use uuid::Uuid;
+
+const YEAR_US: i64 = 365 * 86_400 * 1_000_000;
 
 /// A consumer that is reviewed after each change.
 #[derive(Default)]
@@ -29,6 +32,9 @@ impl Timeline {
 
     fn wait(&mut self, micros: i64) {
         self.now += micros;
+        for running in self.consumer.declarations.iter_mut().filter(|declaration| declaration.is_live) {
+            running.live_until = self.now;
+        }
         self.consumer = review(&self.consumer, self.now);
     }
 
@@ -41,33 +47,59 @@ fn types(letters: &str) -> Value {
     json!({ "event_types": Vec::from_iter(letters.chars()) })
 }
 
+fn topics(letters: &str) -> Value {
+    json!({ "topics": Vec::from_iter(letters.chars()), "streams": [MAIN_STREAM] })
+}
+
 #[test]
-fn an_old_replica_takes_nothing_away_until_the_new_one_stays_gone() {
-    for kind in [File, Worker] {
+fn types_only_grow() {
+    for kind in [File, Worker, Sql] {
         let mut timeline = Timeline::default();
-        let old = timeline.start(kind, types("a"));
-        let new = timeline.start(kind, types("ab"));
-
-        timeline.stop(old);
-        timeline.start(kind, types("a"));
-        timeline.wait(10 * GRACE_US);
-        timeline.stop(new);
-        assert_eq!(timeline.types(), "ab");
-
-        timeline.wait(GRACE_US);
-        assert_eq!(timeline.types(), "a");
+        for (options, expected) in
+            [(types("ab"), "ab"), (types("c"), "abc"), (json!({ "event_types": null }), "all"), (types("a"), "all")]
+        {
+            let process = timeline.start(kind, options);
+            timeline.wait(YEAR_US);
+            assert_eq!(timeline.types(), expected);
+            timeline.stop(process);
+        }
     }
 }
 
 #[test]
-fn a_removed_type_lapses_with_its_last_process() {
+fn a_list_from_before_the_declarations_stays() {
     let mut timeline = Timeline::default();
-    let old = timeline.start(File, types("ab"));
-    timeline.start(File, types("a"));
-    assert_eq!(timeline.types(), "ab");
+    timeline.consumer.listed_types = Some(["a".into()].into());
 
-    timeline.stop(old);
-    assert_eq!(timeline.types(), "a");
+    timeline.start(Worker, types("b"));
+    assert_eq!(timeline.types(), "ab");
+}
+
+#[test]
+fn workers_without_a_file_get_all_topics_but_not_during_its_restart() {
+    let mut timeline = Timeline::default();
+    let file = timeline.start(File, topics("a"));
+    timeline.start(Worker, types("x"));
+
+    timeline.stop(file);
+    assert_eq!(timeline.consumer.topics(MAIN_STREAM).unwrap(), ["a"]);
+
+    timeline.wait(RESTART_US);
+    assert_eq!(timeline.consumer.topics(MAIN_STREAM), None);
+}
+
+#[test]
+fn a_topic_that_replaces_another_is_not_known_to_be_new() {
+    for (second, is_new) in [("ab", true), ("b", false)] {
+        let mut timeline = Timeline::default();
+        let first = timeline.start(File, topics("a"));
+        timeline.wait(YEAR_US);
+        timeline.start(File, topics(second));
+        timeline.stop(first);
+
+        let additions = Additions::of(&timeline.consumer);
+        assert_eq!(["a", "b", "c"].map(|topic| additions.wanted_since(topic, "x") > 0), [false, is_new, false]);
+    }
 }
 
 #[test]
@@ -77,7 +109,7 @@ fn the_types_of_a_stopped_worker_stay() {
     let worker = timeline.start(Worker, types("a"));
 
     timeline.stop(worker);
-    timeline.wait(10 * GRACE_US);
+    timeline.wait(YEAR_US);
     assert_eq!(timeline.types(), "a");
 }
 
@@ -99,31 +131,31 @@ fn only_an_edited_file_resets_a_setting() {
         assert_eq!(timeline.consumer.policy["attempts_max"], 3);
 
         timeline.stop(first);
-        timeline.wait(GRACE_US);
+        timeline.wait(YEAR_US);
         assert_eq!(timeline.consumer.policy["attempts_max"], attempts);
     }
 }
 
 #[test]
-fn sql_replaces_only_what_it_states_anew() {
+fn a_workers_setting_ends_when_only_others_run() {
     let mut timeline = Timeline::default();
-    timeline.start(Sql, types("a"));
     timeline.start(Sql, json!({ "attempts_max": 3 }));
-    assert_eq!(timeline.types(), "a");
+    let production = timeline.start(Worker, json!({}));
+    let laptop = timeline.start(Worker, json!({ "attempts_max": 1, "dead_blocks": false }));
+    assert_eq!(timeline.consumer.policy["attempts_max"], 1);
 
-    timeline.start(Sql, types("b"));
-    assert_eq!(timeline.types(), "b");
-
-    timeline.start(Sql, types("a"));
-    timeline.wait(10 * GRACE_US);
-    assert_eq!(timeline.types(), "ab");
+    for process in [laptop, production] {
+        timeline.stop(process);
+        assert_eq!(timeline.consumer.policy["attempts_max"], 3);
+        assert_eq!(timeline.consumer.policy["dead_blocks"], true);
+    }
 }
 
 #[test]
 fn restarts_leave_no_rows_behind() {
     let mut timeline = Timeline::default();
-    for _ in 0..5 {
-        let worker = timeline.start(Worker, types("a"));
+    for letters in ["a", "a", "ab", "a", "abc"] {
+        let worker = timeline.start(Worker, types(letters));
         timeline.stop(worker);
     }
 

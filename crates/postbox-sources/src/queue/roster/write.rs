@@ -5,12 +5,10 @@ use super::review::review;
 use super::{DeclarerKind, MAIN_STREAM, Options, Roster, StoredConsumer};
 use crate::db::sql::{Dialect, join};
 use crate::error::refused;
-use crate::queue::operations::Operation;
 use crate::queue::{Link, Queue, Recognition, version};
 use postbox_engine::SourceError;
 use serde_json::json;
 use sha2::{Digest, Sha256};
-use std::collections::BTreeSet;
 use std::sync::LazyLock;
 use std::time::Duration;
 use uuid::Uuid;
@@ -79,7 +77,7 @@ impl Link {
         Ok(roster)
     }
 
-    /// Records that this process has stopped. Its declarations stay until others replace them.
+    /// Records that this process has stopped. Its types and topics stay.
     pub async fn withdraw(&self, own: &[OwnDeclaration]) -> Result<(), SourceError> {
         let statements = own.iter().map(|own| self.queue.renew_sql(own, Duration::ZERO));
         self.transaction(ACTION, statements.collect()).await.map(drop)
@@ -118,33 +116,9 @@ impl Link {
         }
 
         let mut statements = queue.review_sql(stored, reviewed, &own_row);
-        if let Some(lapsed) = lapsed_names(stored, reviewed) {
-            let why = Some("nobody declares them any more");
-            let consumer = &stored.name;
-            tracing::warn!(%consumer, "nobody declares {lapsed} any more, so the consumer no longer gets those events");
-
-            let operation = Operation { verb: "lapse", consumer, selection: &lapsed, who: "relay", why, events: 0 };
-            statements.push(queue.record_sql(operation));
-        }
-
         statements.push("COMMIT".into());
         self.query(ACTION, statements.join(";")).await.map(drop)
     }
-}
-
-/// The types and topics that a review takes away, in words.
-fn lapsed_names(stored: &StoredConsumer, reviewed: &StoredConsumer) -> Option<String> {
-    let describe = |kind: &str, before: Option<Vec<String>>, after: Option<Vec<String>>| {
-        let after = BTreeSet::from_iter(after?);
-        let Some(before) = before else { return Some(format!("the {kind} other than {}", join(after, ", "))) };
-
-        let gone = join(BTreeSet::from_iter(before).difference(&after), ", ");
-        (!gone.is_empty()).then(|| format!("the {kind} {gone}"))
-    };
-
-    let types = describe("types", stored.event_types(), reviewed.event_types());
-    let topics = describe("topics", stored.topics(MAIN_STREAM), reviewed.topics(MAIN_STREAM));
-    Some(join(types.into_iter().chain(topics), " and ")).filter(|words| !words.is_empty())
 }
 
 impl Queue {

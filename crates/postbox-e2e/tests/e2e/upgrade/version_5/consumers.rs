@@ -86,6 +86,10 @@ fn keeps_its_consumers(fixture: &str) {
             folder.run(&["consumers", "remove", consumer, "--yes"]).failed_with(1, &["still declares"]);
         }
 
+        // This test takes the place of the workers. The type that was rolled back must have been kept for its return.
+        database.sql("DELETE FROM postbox.queue_worker");
+        folder.ok(&["consumers", "add", "file-replaced", "--type", "paid", "--yes"]);
+
         each_gets_its_events(&database);
         ignored_events_can_follow(&folder, &database);
         the_rename_and_the_removal_last(&folder, &database);

@@ -19,7 +19,9 @@ fn tells_reused_ids_from_duplicates(folder: &Folder, database: &Database) {
     assert_includes(&status(folder, "billing"), &json!({ "dead": 2, "duplicates": 2 }), "billing");
     database.applies("billing", &[]);
 
-    folder.ok(&["events", "retry", "--consumer", "billing", "--state", "dead", "--yes"]);
+    // A retry must name them, also the one that 0.5.0 has stored.
+    folder.run(&["events", "retry", "--consumer", "billing", "--yes"]).failed_with(3, &["the id of another event: 2"]);
+    folder.ok(&["events", "retry", "--consumer", "billing", "--error", "an earlier event", "--yes"]);
     database.applies("billing", &["reused-after", "reused-before"]);
 }
 

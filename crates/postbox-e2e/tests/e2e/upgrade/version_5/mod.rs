@@ -7,11 +7,15 @@ mod inbox;
 mod streams;
 
 use super::database::Database;
-use super::deployment::{adopt, assert_queued_as_released, connect};
+use super::deployment::{adopt, assert_queued_with_more, connect};
 use super::fixture::Version;
 use crate::support::harness::Folder;
 
 const VERSION: Version = Version(5);
+
+/// After the migration, these consumers keep the events of other types too, for their workers to pass over.
+const DECLARED_BY_WORKERS: [&str; 6] =
+    ["option-lapsed", "option-replaced", "worker-lapsed", "worker-live", "worker-replaced", "worker-stopped"];
 
 /// Restores a database with an outbox and queues, and delivers the outbox's pending events. The relay has no
 /// configuration file, so it knows the consumers only from the database. `migrate` says whether `postbox migrate` runs first.
@@ -26,7 +30,7 @@ fn restore_and_deliver(fixture: &str, migrate: bool) -> (Folder, Database) {
     }
 
     folder.ok(&["relay", "--once"]);
-    assert_queued_as_released(VERSION, &database, fixture);
+    assert_queued_with_more(VERSION, &database, fixture, if migrate { &DECLARED_BY_WORKERS } else { &[] });
     (folder, database)
 }
 

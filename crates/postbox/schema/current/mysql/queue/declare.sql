@@ -62,26 +62,13 @@ BEGIN
   END IF;
 END;;
 
--- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
--- JSON object, and a key that is absent leaves the stored setting alone:
---
---   event_types, topics   an array of names, or null for all
---   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
---   worker                the caller's id in dispatch(); the declaration then lasts while that worker does
---
--- This only adds types and topics. See queue_declaration for how they lapse.
---
--- It joins the caller's transaction. Without one, each statement leaves a valid state, and the call is safe to repeat.
-CREATE PROCEDURE {schema}.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-declaring: BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE caller binary(16);
-  DECLARE listed, item longtext CHARACTER SET utf8mb4;
-  DECLARE is_renamed, is_listed boolean;
+-- Raises an error unless these are valid options of declare_consumer().
+CREATE PROCEDURE {schema}.queue_check_options(given longtext CHARACTER SET utf8mb4)
+NO SQL
+BEGIN
+  DECLARE item longtext CHARACTER SET utf8mb4;
   DECLARE backslash char(1) CHARACTER SET utf8mb4 DEFAULT char(92);
   DECLARE place int DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
 
   IF (length(given) <= 262144 AND json_valid(given) AND given REGEXP '^[[:space:]]*[{]') IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
@@ -106,6 +93,29 @@ declaring: BEGIN
       place = place + 1;
     CALL {schema}.queue_check_option(given, left(item, 100));
   END WHILE;
+END;;
+
+-- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
+-- JSON object. A key that is absent leaves the stored setting alone, unless only a stopped worker has asked for it:
+--
+--   event_types, topics   an array of names, or null for all
+--   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
+--   worker                the caller's id in dispatch(); the worker then gets only these types
+--
+-- This only adds types and topics. set_consumer() removes them.
+--
+-- It joins the caller's transaction. Without one, each statement leaves a valid state, and the call is safe to repeat.
+CREATE PROCEDURE {schema}.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+declaring: BEGIN
+  DECLARE who blob DEFAULT name;
+  DECLARE caller binary(16);
+  DECLARE listed, item longtext CHARACTER SET utf8mb4;
+  DECLARE is_renamed, is_listed, blocks boolean;
+  DECLARE place int DEFAULT 0;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  CALL {schema}.queue_check_options(given);
 
   SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
     listed = json_extract(given, '$.event_types');
@@ -125,16 +135,24 @@ declaring: BEGIN
   END IF;
 
   -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
+  IF json_contains_path(given, 'one', '$.dead_blocks') THEN
+    SET blocks = json_contains(given, 'true', '$.dead_blocks');
+  ELSEIF caller IS NOT NULL THEN
+    -- A relay resets the settings that only stopped workers have asked for. This one cannot wait for a relay, because no
+    -- retry makes up for an event that has overtaken a dead one.
+    SELECT nullif(min(d.kind = 'worker' AND d.live_until_us <= now_us AND w.id IS NULL), FALSE) INTO blocks
+    FROM {schema}.queue_declaration d
+    LEFT JOIN {schema}.queue_worker w
+      ON w.consumer = d.consumer AND w.id = d.declarer AND w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
+    WHERE d.consumer = who AND json_contains(d.options, '{"dead_blocks": false}');
+  END IF;
+
   UPDATE {schema}.queue_consumer c
   SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
     c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
     c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
     c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
-    c.dead_blocks = IF(
-      json_contains_path(given, 'one', '$.dead_blocks'),
-      json_contains(given, 'true', '$.dead_blocks'),
-      c.dead_blocks
-    )
+    c.dead_blocks = coalesce(blocks, c.dead_blocks)
   WHERE c.consumer = who;
 
   -- A worker has 15 seconds for its first heartbeat.
@@ -148,7 +166,6 @@ declaring: BEGIN
   SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
   WHERE c.consumer = who;
 
-  SET place = 0;
   WHILE place < json_length(listed) DO
     -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
     SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),

@@ -18,12 +18,71 @@ CREATE PROCEDURE {schema}.queue_heartbeat(
 )
 MODIFIES SQL DATA
 BEGIN
+  DECLARE is_stale boolean;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
   INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at)
   VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6))
   ON DUPLICATE KEY UPDATE held = holding, seen_at = utc_timestamp(6);
 
+  SELECT count(*) INTO is_stale
+  FROM {schema}.queue_declaration d
+  WHERE d.consumer = who AND d.declarer = caller AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
+  FOR UPDATE SKIP LOCKED;
+
+  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
+  IF is_stale THEN
+    UPDATE {schema}.queue_declaration
+    SET live_until_us = now_us
+    WHERE consumer = who AND declarer = caller;
+  END IF;
+
   DELETE FROM {schema}.queue_worker
   WHERE consumer = who AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR;
+END;;
+
+-- The types that a worker gets, and those of them whose events it is taking back. `caller` is null for take(). It needs
+-- the consumer's lock.
+CREATE PROCEDURE {schema}.queue_prepare_worker(
+  who       varbinary(255),
+  caller    binary(16),
+  OUT types longtext CHARACTER SET utf8mb4,
+  OUT late  longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+preparing: BEGIN
+  DECLARE has_list, has_unhandled boolean;
+  DECLARE present, known bigint;
+  DECLARE started datetime(6);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  SET late = '[]';
+
+  SELECT c.event_types IS NOT NULL, c.revision, w.revision, w.event_types, w.started_at,
+    EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = who)
+  INTO has_list, present, known, types, started, has_unhandled
+  FROM {schema}.queue_consumer c
+  LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+  WHERE c.consumer = who;
+
+  IF has_list IS NOT TRUE THEN
+    SET types = NULL;
+    LEAVE preparing;
+  ELSEIF caller IS NULL THEN
+    CALL {schema}.queue_types_of(who, NULL, types);
+  ELSEIF (known = present) IS NOT TRUE THEN
+    CALL {schema}.queue_types_of(who, caller, types);
+    CALL {schema}.queue_find_aside(who);
+    SET has_unhandled = TRUE;
+
+    UPDATE {schema}.queue_worker
+    SET event_types = types, revision = present
+    WHERE consumer = who AND id = caller;
+  END IF;
+
+  IF has_unhandled THEN
+    CALL {schema}.queue_returning(who, types, started, late);
+  END IF;
 END;;
 
 -- Leases up to `max` batches, and stops at 16 MiB of payloads. It needs the consumer's lock.
@@ -37,15 +96,23 @@ CREATE PROCEDURE {schema}.queue_lease_due(
   max          int,
   batch        int,                            -- the most events in one lease
   term_ms      bigint,                         -- the duration of a lease
-  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_run()
+  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_lane()
 )
 MODIFIES SQL DATA
 BEGIN
   DECLARE lease_id, this binary(16);
   DECLARE taken, room, size int DEFAULT 0;
   DECLARE start, bytes bigint DEFAULT 0;
+  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
   DECLARE has_trial, trial, is_abandoned, is_last boolean DEFAULT FALSE;
+  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  CALL {schema}.queue_prepare_worker(name, taker, types, late);
+
+  IF late <> '[]' AND max > 0 THEN
+    CALL {schema}.queue_return(name, late, max);
+  END IF;
 
   SELECT count(*) > 0 INTO has_trial
   FROM {schema}.queue_lease s
@@ -59,10 +126,12 @@ BEGIN
 
     -- Fill one lease from the lanes that have been due for longest.
     WHILE room > 0 AND NOT is_last DO
-      SELECT l.lane, l.head, e.last_outcome <=> 'abandoned' INTO this, start, is_abandoned
+      SELECT l.lane, l.head, l.due_at, e.last_outcome <=> 'abandoned' INTO this, start, due_from, is_abandoned
       FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
       LEFT JOIN {schema}.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-      WHERE l.consumer = name AND l.due_at <= utc_timestamp(6) AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
+      WHERE l.consumer = name AND l.due_at BETWEEN due_from AND utc_timestamp(6)
+        AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
+        AND (others = '[]' OR json_contains(others, json_quote(e.event_type)) IS NOT TRUE)
       ORDER BY l.due_at
       LIMIT 1;
 
@@ -71,7 +140,7 @@ BEGIN
 
       IF NOT is_last THEN
         SET trial = is_abandoned AND size = 0;
-        CALL {schema}.queue_lease_run(name, this, start, lease_id, room, size, bytes, picked);
+        CALL {schema}.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
       END IF;
     END WHILE;
 

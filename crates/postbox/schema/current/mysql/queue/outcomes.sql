@@ -123,7 +123,7 @@ BEGIN
   DECLARE trial boolean;
   DECLARE dead varbinary(9);
   DECLARE due datetime(6);
-  DECLARE reason, listed mediumtext CHARACTER SET utf8mb4;
+  DECLARE reason, listed, others mediumtext CHARACTER SET utf8mb4;
 
   -- A new search for each lane would pass the index entries of all those that are already released.
   DECLARE leased CURSOR FOR
@@ -178,26 +178,9 @@ BEGIN
       WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
 
     ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
-      -- An event of an unlisted type is ignored. One without a type never is, because the receiver may have looked for
-      -- the type in the wrong field.
-      REPLACE INTO {schema}.queue_ignored (consumer, event_id, event_type, ignored_at)
-      SELECT name, e.event_id, left(e.event_type, 255), utc_timestamp(6)
-      FROM {schema}.queue e
-      WHERE e.consumer = name AND e.lane = this AND e.id = first_id
-        AND length(e.event_type) > 0
-        AND NOT json_contains(listed, json_quote(e.event_type));
-
-      DELETE FROM {schema}.queue
-      WHERE consumer = name AND lane = this AND id = first_id
-        AND length(event_type) > 0
-        AND NOT json_contains(listed, json_quote(event_type));
-
-      CALL {schema}.queue_count(name, 0, row_count());
-
-      -- Any other event waits for a worker that has a handler for it, and uses no attempt.
-      UPDATE {schema}.queue
-      SET state = 'suspect', retry_at = utc_timestamp(6) + INTERVAL 5 SECOND, error = reason, last_outcome = verdict
-      WHERE consumer = name AND lane = this AND id = first_id;
+      CALL {schema}.queue_advance(name, this);
+      CALL {schema}.queue_pass_over(name, this, first_id, coalesce(reason, 'no handler'), others);
+      ITERATE lanes;
 
     ELSE
       -- The event failed alone, and uses an attempt. MySQL assigns from left to right, so `attempts` must come last.
@@ -333,10 +316,16 @@ BEGIN
   CLOSE candidates;
 END;;
 
--- Closes the leases that have ended or expired, for a caller that holds none.
+-- Prepares the queue for take(): closes the leases that have ended or expired, and returns events that have stepped aside.
 CREATE PROCEDURE {schema}.queue_settle(name varbinary(255))
 MODIFIES SQL DATA
-CALL {schema}.queue_sweep(name, NULL, '{}');;
+BEGIN
+  DECLARE types, late longtext CHARACTER SET utf8mb4;
+
+  CALL {schema}.queue_sweep(name, NULL, '{}');
+  CALL {schema}.queue_prepare_worker(name, NULL, types, late);
+  CALL {schema}.queue_return(name, late, 100);
+END;;
 
 -- Deletes some rows of queue_applied that are older than a day, and some discarded events that are older than the
 -- inbox's retention. The limits keep the caller's transaction short.

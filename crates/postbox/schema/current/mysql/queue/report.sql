@@ -67,7 +67,7 @@ END;;
 --
 -- Selects the rows of dispatch() with the further column `status`, after a first row in which only that column counts.
 -- It is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the worker's leases are safe without another
--- call.
+-- call. The first call, and one about every five seconds, also has `warnings`.
 CREATE PROCEDURE {schema}.dispatch_leases(
   consumer    varchar(256) CHARACTER SET utf8mb4,
   worker      varchar(37) CHARACTER SET utf8mb4,
@@ -84,8 +84,9 @@ BEGIN
   DECLARE caller binary(16) DEFAULT {schema}.id_of(worker);
   DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
   DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE types, late, notices longtext CHARACTER SET utf8mb4;
   DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh, drained boolean DEFAULT FALSE;
+  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, drained boolean DEFAULT FALSE;
 
   IF (
     max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
@@ -103,11 +104,18 @@ BEGIN
     CALL {schema}.queue_finish(caller, json_extract(report, '$.done'));
 
     SELECT c.lease_ms, c.is_paused, c.refuses_commit OR json_contains(report, '{"strict": true}'),
-      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND
-    INTO term_ms, paused, refuses, is_fresh
+      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
+      w.id IS NULL OR w.revision <> c.revision,
+      to_seconds(w.seen_at) DIV 5 < to_seconds(utc_timestamp(6)) DIV 5
+    INTO term_ms, paused, refuses, is_fresh, revised, is_time
     FROM {schema}.queue_consumer c
     LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
     WHERE c.consumer = who;
+
+    -- A worker that ends when the queue is empty would never have run for five minutes.
+    IF is_fresh IS NULL AND NOT json_contains(report, '{"until_empty": true}') THEN
+      CALL {schema}.queue_skip_downtime(who);
+    END IF;
 
     -- A busy worker calls many times a second. About one call per second stores a heartbeat and compares `held`.
     IF max > 0 AND is_fresh THEN
@@ -121,6 +129,14 @@ BEGIN
       CALL {schema}.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
     END IF;
 
+    -- A change to the declarations can make events return in this call, and its reply must say so.
+    SET must_warn = revised OR is_time AND NOT is_fresh,
+      may_end = json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0;
+
+    IF must_warn OR may_end THEN
+      CALL {schema}.queue_prepare_worker(who, caller, types, late);
+    END IF;
+
     COMMIT;
 
     CALL {schema}.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
@@ -129,9 +145,14 @@ BEGIN
     -- The reply has its own transaction, because a slow client must not hold the lock.
     CALL {schema}.queue_begin();
 
-    IF json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0 THEN
+    IF must_warn THEN
+      CALL {schema}.queue_warnings(who, types, late, notices);
+    END IF;
+
+    IF may_end THEN
       SELECT paused
-        OR (
+        OR late = '[]'
+        AND (
           SELECT l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
           FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
           WHERE l.consumer = who AND l.due_at IS NOT NULL
@@ -155,7 +176,8 @@ BEGIN
     SET summary = concat(
       '{"lost": ', lost,
       ', "is_drained": ', IF(drained, 'true', 'false'),
-      ', "lease_ms": ', greatest(term_ms, 3000) - 900, '}'
+      ', "lease_ms": ', greatest(term_ms, 3000) - 900,
+      coalesce(concat(', "warnings": ', notices), ''), '}'
     );
 
     SELECT IF(p.n = 1, NULL, {schema}.queue_uuid(s.id)) AS lease,

@@ -40,7 +40,7 @@ CREATE TABLE {schema}.queue_consumer (
 ) ENGINE = InnoDB;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
--- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+-- replica takes nothing away from a new one. Only set_consumer() removes a type or a topic.
 CREATE TABLE {schema}.queue_declaration (
   consumer      varbinary(255) NOT NULL,
   declarer      binary(16)     NOT NULL,  -- random for each process; a worker uses its id
@@ -49,8 +49,8 @@ CREATE TABLE {schema}.queue_declaration (
   declared_us   bigint         NOT NULL,
   first_us      bigint         NOT NULL,  -- when any process first declared these options
   live_until_us bigint         NOT NULL,  -- a relay extends this; a worker's heartbeats count too
-  replaced_us   bigint,                   -- since when its process is gone, while another runs
-  lapsed_us     bigint,
+  replaced_us   bigint,                   -- since when another file or SQL call is in its place
+  lapsed_us     bigint,                   -- when a relay of release 0.5.0 ended it
 
   PRIMARY KEY (consumer, declarer)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;
@@ -110,6 +110,7 @@ CREATE TABLE {schema}.queue_topic (
 --   skipped    It is dead, but blocks nothing.
 --   early      It waits for a lower aggregate_seq.
 --   discarded  An operator has given it up, or it was set aside because it may have been applied before.
+--   aside      It has stepped aside, and returns when a worker has a handler for it; see unhandled.sql.
 --   reread     It is an undecodable message that an operator has retried.
 CREATE TABLE {schema}.queue (
   consumer       varbinary(255) NOT NULL,
@@ -159,6 +160,20 @@ CREATE TABLE {schema}.queue_piece (
   PRIMARY KEY (consumer, event_id, part, number)
 ) ENGINE = InnoDB;
 
+-- One row for each listed type whose events have found no handler.
+CREATE TABLE {schema}.queue_unhandled (
+  consumer    varbinary(255)  NOT NULL,
+  event_type  varbinary(1020) NOT NULL,
+  since       datetime(6)     NOT NULL,
+  lane        binary(16),                              -- with `id`, the event that has had no handler since then
+  id          bigint,
+  is_reported boolean         NOT NULL DEFAULT FALSE,  -- a worker that declares no types got an event, and had no handler
+  aside_at    datetime(6),                             -- when an event last stepped aside
+  return_from binary(16),                              -- the lane at which queue_return() continues
+
+  PRIMARY KEY (consumer, event_type)
+) ENGINE = InnoDB;
+
 -- One row for each lane that has events. While it is leased, the lease covers the events from `head` to `last`.
 CREATE TABLE {schema}.queue_lane (
   consumer varbinary(255) NOT NULL,
@@ -203,6 +218,8 @@ CREATE TABLE {schema}.queue_worker (
   held        mediumtext     NOT NULL,  -- its leases; see dispatch()
   started_at  datetime(6)    NOT NULL,
   seen_at     datetime(6)    NOT NULL,
+  event_types mediumtext,               -- the result of queue_types_of()
+  revision    bigint,                   -- the consumer's revision at that time
 
   PRIMARY KEY (consumer, id)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;

@@ -14,11 +14,12 @@ RETURNS char(36) CHARACTER SET utf8mb4
 DETERMINISTIC NO SQL
 RETURN insert(insert(insert(insert(lower(hex(id)), 9, 0, '-'), 14, 0, '-'), 19, 0, '-'), 24, 0, '-');;
 
--- Adds the next events of a lane to a lease. It needs the consumer's lock.
+-- Adds the next events of a lane to a lease, or passes over its first event if the worker does not get that type. It
+-- needs the consumer's lock.
 --
 -- Each event appends a comma and the JSON array [lane, id] to `picked`. The caller selects the events by these keys,
 -- because a join on a range of ids would read the whole lane.
-CREATE PROCEDURE {schema}.queue_lease_run(
+CREATE PROCEDURE {schema}.queue_lease_lane(
   name         varbinary(255),
   this         binary(16),
   start        bigint,  -- the lane's head
@@ -26,25 +27,36 @@ CREATE PROCEDURE {schema}.queue_lease_run(
   INOUT room   int,     -- the number of events that still fit; becomes 0 when the batch must end
   INOUT size   int,     -- the number of events in the lease
   INOUT bytes  bigint,  -- the size of the picked payloads
-  INOUT picked longtext CHARACTER SET utf8mb4
+  INOUT picked longtext CHARACTER SET utf8mb4,
+  types        longtext CHARACTER SET utf8mb4,  -- see queue_prepare_worker()
+  late         longtext CHARACTER SET utf8mb4,
+  INOUT others longtext CHARACTER SET utf8mb4   -- see queue_pass_over()
 )
 MODIFIES SQL DATA
 BEGIN
   DECLARE event_id, event_bytes, first_id, last_id bigint;
   DECLARE event_state varbinary(9);
+  DECLARE is_passed boolean;
   DECLARE run CURSOR FOR
-    SELECT e.id, e.state, coalesce(length(e.payload), 0)
+    SELECT e.id, e.state, coalesce(length(e.payload), 0),
+      types IS NOT NULL AND e.state <> 'dead' AND length(e.event_type) > 0
+        AND NOT json_contains(types, json_quote(e.event_type))
     FROM {schema}.queue e FORCE INDEX (PRIMARY)
     WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
     ORDER BY e.id
     LIMIT room;
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET event_state = NULL;
 
+  IF late <> '[]' THEN
+    CALL {schema}.queue_return_lane(name, this, late);
+    SET start = 0;
+  END IF;
+
   OPEN run;
   events: WHILE room > 0 DO
-    FETCH run INTO event_id, event_state, event_bytes;
+    FETCH run INTO event_id, event_state, event_bytes, is_passed;
 
-    IF event_state IS NULL OR event_state = 'dead' THEN
+    IF event_state IS NULL OR event_state = 'dead' OR is_passed THEN
       LEAVE events;
     ELSEIF size > 0 AND (event_state = 'suspect' OR bytes + event_bytes > 16777216) THEN
       -- A suspect event runs alone, and only a lease's first event may take the payloads beyond 16 MiB.
@@ -64,9 +76,40 @@ BEGIN
     UPDATE {schema}.queue_lane
     SET head = first_id, last = last_id, lease = lease_id, due_at = NULL
     WHERE consumer = name AND lane = this;
+  ELSEIF is_passed THEN
+    CALL {schema}.queue_pass_over(name, this, event_id, NULL, others);
+
+    -- Each such event counts as 32 KiB, so that one call passes over about 500 at most.
+    SET bytes = bytes + 32768;
+    SET room = IF(bytes < 16777216, room, 0);
   ELSEIF room > 0 THEN
     -- The lane's first event arrived dead, so the lane must stop being due.
     CALL {schema}.queue_advance(name, this);
+  END IF;
+END;;
+
+-- queue_lease_lane() for take(), which cannot be replaced while workers call it.
+CREATE PROCEDURE {schema}.queue_lease_run(
+  name         varbinary(255),
+  this         binary(16),
+  start        bigint,
+  lease_id     binary(16),
+  INOUT room   int,
+  INOUT size   int,
+  INOUT bytes  bigint,
+  INOUT picked longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+
+  CALL {schema}.queue_prepare_worker(name, NULL, types, late);
+  CALL {schema}.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+
+  -- take() would choose this lane again.
+  IF others <> '[]' THEN
+    CALL {schema}.queue_advance(name, this);
+    SET room = 0;
   END IF;
 END;;
 

@@ -52,24 +52,13 @@ BEGIN
   END IF;
 END $body$;
 
--- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
--- JSON object, and a key that is absent leaves the stored setting alone:
---
---   event_types, topics   an array of names, or null for all
---   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
---   worker                the caller's id in dispatch(); the declaration then lasts while that worker does
---
--- This only adds types and topics. See queue_declaration for how they lapse.
-CREATE FUNCTION {schema}.declare_consumer(consumer text, options text DEFAULT '{}')
-RETURNS void
+-- Parses the options of declare_consumer(), and raises an error unless all are valid.
+CREATE FUNCTION {schema}.queue_parse_options(options text)
+RETURNS jsonb
 LANGUAGE plpgsql
 AS $body$
-#variable_conflict use_variable
 DECLARE
-  given    jsonb;
-  worker   uuid;
-  new_name text;
-  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+  given jsonb;
 BEGIN
   BEGIN
     given := CASE WHEN octet_length(options) <= 262144 THEN options END;
@@ -83,8 +72,30 @@ BEGIN
 
   PERFORM {schema}.queue_check_option(o.key, o.value)
   FROM jsonb_each(given) o;
-  worker := given ->> 'worker';
 
+  RETURN given;
+END $body$;
+
+-- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
+-- JSON object. A key that is absent leaves the stored setting alone, unless only a stopped worker has asked for it:
+--
+--   event_types, topics   an array of names, or null for all
+--   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
+--   worker                the caller's id in dispatch(); the worker then gets only these types
+--
+-- This only adds types and topics. set_consumer() removes them.
+CREATE FUNCTION {schema}.declare_consumer(consumer text, options text DEFAULT '{}')
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb := {schema}.queue_parse_options(options);
+  worker   uuid := given ->> 'worker';
+  blocks   boolean := given -> 'dead_blocks';
+  new_name text;
+  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
   SELECT c.renamed_to INTO new_name
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
@@ -103,13 +114,23 @@ BEGIN
     PERFORM {schema}.subscribe(consumer);
   END IF;
 
+  -- A relay resets the settings that only stopped workers have asked for. This one cannot wait for a relay, because no
+  -- retry makes up for an event that has overtaken a dead one.
+  IF worker IS NOT NULL AND blocks IS NULL THEN
+    SELECT nullif(bool_and(d.kind = 'worker' AND d.live_until_us <= now_us AND w.id IS NULL), false) INTO blocks
+    FROM {schema}.queue_declaration d
+    LEFT JOIN {schema}.queue_worker w
+      ON w.consumer = d.consumer AND w.id = d.declarer AND w.seen_at > now() - interval '15 s'
+    WHERE d.consumer = consumer AND d.options::jsonb @> '{"dead_blocks": false}';
+  END IF;
+
   UPDATE {schema}.queue_consumer c
   SET revision = c.revision + 1,
     attempts_max = coalesce((given -> 'attempts_max')::integer, c.attempts_max),
     backoff_ms = coalesce((given -> 'backoff_ms')::bigint, c.backoff_ms),
     backoff_max_ms = coalesce((given -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
     lease_ms = coalesce((given -> 'lease_ms')::bigint, c.lease_ms),
-    dead_blocks = coalesce((given -> 'dead_blocks')::boolean, c.dead_blocks),
+    dead_blocks = coalesce(blocks, c.dead_blocks),
     event_types = (
       SELECT jsonb_agg(DISTINCT name)
       FROM jsonb_array_elements_text(

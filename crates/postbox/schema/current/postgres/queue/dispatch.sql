@@ -15,6 +15,7 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   due_from timestamptz;
+  now_us   bigint := extract(epoch FROM now()) * 1000000;
 BEGIN
   SELECT l.due_at INTO due_from
   FROM {schema}.queue_lane l
@@ -30,6 +31,15 @@ BEGIN
   ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
   SET held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
 
+  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
+  UPDATE {schema}.queue_declaration
+  SET live_until_us = now_us
+  WHERE ctid = (
+    SELECT d.ctid
+    FROM {schema}.queue_declaration d
+    WHERE d.consumer = consumer AND d.declarer = worker AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
+    FOR UPDATE SKIP LOCKED);
+
   DELETE FROM {schema}.queue_worker
   WHERE ctid = ANY (ARRAY(
     SELECT w.ctid
@@ -40,7 +50,40 @@ BEGIN
   RETURN due_from;
 END $body$;
 
--- Leases up to `max` batches, and returns their events as JSON objects. A copy of the database gets none.
+-- The types that a worker gets, and those of them whose events it is taking back. It returns some of those events.
+CREATE FUNCTION {schema}.queue_prepare_worker(
+  policy    {schema}.queue_consumer,
+  worker    uuid,
+  max       integer,
+  OUT types jsonb,
+  OUT late  text[]
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  SELECT w.event_types, ARRAY(SELECT * FROM {schema}.queue_returning(w.consumer, w.event_types::jsonb, w.started_at))
+  INTO types, late
+  FROM {schema}.queue_worker w
+  WHERE w.consumer = policy.consumer AND w.id = worker AND w.revision = policy.revision;
+
+  IF NOT FOUND THEN
+    types := {schema}.queue_types_of(policy.consumer, worker);
+    PERFORM {schema}.queue_find_aside(policy.consumer);
+
+    UPDATE {schema}.queue_worker w
+    SET event_types = types, revision = policy.revision
+    WHERE w.consumer = policy.consumer AND w.id = worker
+    RETURNING ARRAY(SELECT * FROM {schema}.queue_returning(w.consumer, types, w.started_at)) INTO late;
+  END IF;
+
+  IF late <> '{}' THEN
+    PERFORM {schema}.queue_return(policy.consumer, late, max);
+  END IF;
+END $body$;
+
+-- Leases up to `max` batches, and returns their events as JSON objects. A copy of the database gets none. It passes over
+-- the events of types that the worker does not get.
 --
 -- After a crash, any of the worker's events may be the cause. Each gets a trial: it starts at once, and not beside
 -- another trial that the worker took in the last minute. Only a crash during its trial uses an event's attempt.
@@ -58,25 +101,44 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  due       refcursor;
   this      record;                              -- the current lane
   event     record;
   events    text[] := '{}';
   bytes     bigint := 0;
-  leased    tid[];                               -- the lanes of all new leases
+  leased    tid[] := '{}';                       -- the lanes of all new leases
   is_unused boolean := true;                     -- `this` is in no lease yet
   is_last   boolean := false;                    -- this call takes no further lease
   has_trial boolean;                             -- the worker has a recent trial
   busy      integer;                             -- the number of leases in `held`
-BEGIN
+  prepared  record;
+  types     jsonb;                               -- see queue_prepare_worker()
+  late      text[];
+  others    text[] := '{}';                      -- the types that are left for other workers
+  passes    integer := 500;                      -- how many more events this call may pass over
+  is_passed boolean;
+
   -- A FOR loop would read ahead, and lock lanes that it does not need.
-  OPEN due FOR
-    SELECT l.ctid, l.lane, l.head
+  due CURSOR FOR
+    SELECT l.ctid, l.lane, l.head, l.due_at
     FROM {schema}.queue_lane l
     WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+      AND l.ctid <> ALL (leased)
+      AND (others = '{}' OR (
+        SELECT e.event_type = ANY (others)
+        FROM {schema}.queue e
+        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+        ORDER BY e.id
+        LIMIT 1) IS NOT TRUE)
     ORDER BY l.due_at
     FOR NO KEY UPDATE SKIP LOCKED;
+BEGIN
+  IF policy.event_types IS NOT NULL THEN
+    prepared := {schema}.queue_prepare_worker(policy, worker, max);
+    types := prepared.types;
+    late := prepared.late;
+  END IF;
 
+  OPEN due;
   FETCH due INTO this;
   IF NOT FOUND OR {schema}.queue_is_copy() THEN
     CLOSE due;
@@ -101,6 +163,15 @@ BEGIN
           EXIT WHEN is_last;
         END IF;
         is_unused := false;
+        is_passed := false;
+
+        IF late <> '{}' THEN
+          PERFORM {schema}.queue_return_lane(policy.consumer, this.lane, late);
+
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM {schema}.queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+        END IF;
 
         FOR event IN
           SELECT e.*
@@ -111,6 +182,9 @@ BEGIN
           LIMIT room
         LOOP
           EXIT WHEN event.state = 'dead';
+
+          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> '';
+          EXIT WHEN is_passed;
 
           -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
           is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
@@ -168,9 +242,31 @@ BEGIN
           EXIT WHEN room = 0;
         END LOOP;
 
-        IF this.lane IS DISTINCT FROM lanes[runs] THEN
+        CONTINUE WHEN this.lane = lanes[runs];
+
+        IF is_passed IS NOT TRUE THEN
           -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
           PERFORM {schema}.queue_advance(policy.consumer, ARRAY[this.lane]);
+        ELSIF passes = 0 THEN
+          -- The worker would take an empty reply for an empty queue, and wait.
+          PERFORM pg_notify('postbox_queue', policy.consumer);
+          is_last := true;
+          EXIT;
+        ELSIF {schema}.queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
+          passes := passes - 1;
+
+          -- Go on with the lane's next event.
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM {schema}.queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+          is_unused := (this.due_at <= now()) IS TRUE;
+        ELSE
+          passes := passes - 1;
+          others := others || event.event_type;
+
+          -- A new cursor leaves the lanes of that type alone.
+          CLOSE due;
+          OPEN due;
         END IF;
       END LOOP;
 

@@ -100,7 +100,10 @@ BEGIN
       SELECT m.event_id
       FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
       JOIN {schema}.queue_consumer c ON c.consumer = consumer
-      WHERE m.state <> 'ignored' AND (c.event_types IS NULL OR c.event_types::jsonb @> to_jsonb(m.event_type))
+      WHERE m.state <> 'ignored' AND (
+        c.event_types IS NULL
+        OR c.event_types::jsonb @> to_jsonb(m.event_type)
+        OR (SELECT {schema}.queue_wants_all(consumer, true)))
       EXCEPT
       SELECT unnest(fresh)));
 

@@ -5,6 +5,7 @@
 --       queue_record()   applies the retry policy to the other events
 --       queue_advance()  releases the lanes
 --       queue_count()    updates the totals
+--       queue_pass_over() decides about an event without a handler; see unhandled.sql
 
 -- Adds to a consumer's totals.
 CREATE FUNCTION {schema}.queue_count(consumer text, failures bigint, ignored bigint)
@@ -56,8 +57,8 @@ BEGIN
   END LOOP;
 END $body$;
 
--- The retry policy: records the outcome of a lease whose events were not applied. Returns `failure`, `ignored` or null,
--- for the counters. queue_predict_death() must agree with it.
+-- The retry policy: records the outcome of a lease whose events were not applied. Returns `failure` for the counters,
+-- `unhandled` for queue_pass_over(), or null. queue_predict_death() must agree with it.
 CREATE FUNCTION {schema}.queue_record(lease {schema}.queue_lease)
 RETURNS text
 LANGUAGE plpgsql
@@ -117,27 +118,8 @@ BEGIN
     RETURN NULL;
   END IF;
 
-  -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field.
   IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
-    WITH gone AS (
-      DELETE FROM {schema}.queue e
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1]
-        AND e.event_type <> '' AND NOT policy.event_types::jsonb @> to_jsonb(e.event_type)
-      RETURNING e.event_id, e.event_type)
-    INSERT INTO {schema}.queue_ignored (consumer, event_id, event_type)
-    SELECT lease.consumer, g.event_id, left(g.event_type, 255)
-    FROM gone g
-    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
-    SET ignored_at = now();
-    IF FOUND THEN
-      RETURN 'ignored';
-    END IF;
-
-    -- The consumer wants this event, so it waits for a worker that has a handler, and uses no attempt.
-    UPDATE {schema}.queue e
-    SET state = 'suspect', retry_at = now() + interval '5 s', error = lease.error, last_outcome = 'unhandled'
-    WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-    RETURN NULL;
+    RETURN 'unhandled';
   END IF;
 
   -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
@@ -158,10 +140,11 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  lease    {schema}.queue_lease;
-  applied  uuid[];
-  lanes    uuid[] := '{}';
-  outcomes text[] := '{}';
+  lease     {schema}.queue_lease;
+  applied   uuid[];
+  lanes     uuid[] := '{}';
+  failures  integer := 0;
+  unhandled {schema}.queue_lease[] := '{}';
 BEGIN
   IF cardinality(leases) = 0 THEN
     RETURN;
@@ -174,7 +157,11 @@ BEGIN
   LOOP
     lanes := lanes || lease.lanes;
     IF lease.state <> 'done' THEN
-      outcomes := outcomes || {schema}.queue_record(lease);
+      CASE {schema}.queue_record(lease)
+        WHEN 'failure' THEN failures := failures + 1;
+        WHEN 'unhandled' THEN unhandled := unhandled || lease;
+        ELSE NULL;
+      END CASE;
       CONTINUE;
     END IF;
 
@@ -200,10 +187,13 @@ BEGIN
   END IF;
   PERFORM {schema}.queue_advance(consumer, lanes);
 
-  IF cardinality(outcomes) > 0 THEN
-    PERFORM {schema}.queue_count(consumer, cardinality(array_positions(outcomes, 'failure')),
-      cardinality(array_positions(outcomes, 'ignored')));
+  IF failures > 0 THEN
+    PERFORM {schema}.queue_count(consumer, failures, 0);
   END IF;
+
+  FOREACH lease IN ARRAY unhandled LOOP
+    PERFORM {schema}.queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
+  END LOOP;
 END $body$;
 
 -- Closes all leases that have ended or expired. `worker` and `held` describe the caller, as in dispatch().

@@ -28,7 +28,7 @@ END $body$;
 --   strict               true to refuse a handler's own commit, whatever the consumer's policy is
 --
 -- `events` is as in dispatch(). `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the
--- worker's leases are safe without another call.
+-- worker's leases are safe without another call. The first call, and one about every five seconds, also has `warnings`.
 CREATE PROCEDURE {schema}.dispatch_leases(
   consumer     text,
   worker       text,
@@ -51,6 +51,9 @@ DECLARE
   lost     text[] := '{}';
   drained  boolean;
   lease_ms bigint;
+  seen_at  timestamptz;
+  revised  boolean;
+  warnings json;
 BEGIN
   IF given #> '{with_transaction,0}' IS NOT NULL THEN
     FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
@@ -61,6 +64,19 @@ BEGIN
 
   -- The call's own transaction usually serves.
   IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+
+  -- A change to the declarations can make events return in this call, and its reply must say so.
+  SELECT c.lease_ms, w.seen_at, w.id IS NULL OR w.revision <> c.revision INTO lease_ms, seen_at, revised
+  FROM {schema}.queue_consumer c
+  LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = worker::uuid
+  WHERE c.consumer = consumer;
+
+  -- A worker that ends when the queue is empty would never have run for five minutes.
+  IF seen_at IS NULL AND given -> 'until_empty' IS DISTINCT FROM 'true' THEN
+    PERFORM {schema}.queue_skip_downtime(consumer);
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
@@ -91,14 +107,24 @@ BEGIN
   END IF;
 
   IF given -> 'until_empty' = 'true' THEN
-    drained := events = '[]' AND held::jsonb = '{}' AND {schema}.is_drained(consumer);
+    drained := events = '[]' AND held::jsonb = '{}' AND {schema}.is_drained(consumer) AND NOT EXISTS (
+      SELECT
+      FROM {schema}.queue_worker w
+      JOIN {schema}.queue_consumer c ON c.consumer = w.consumer AND c.event_types IS NOT NULL AND NOT c.is_paused
+      CROSS JOIN {schema}.queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
+      WHERE w.consumer = consumer AND w.id = worker::uuid);
   END IF;
 
-  SELECT c.lease_ms INTO lease_ms
-  FROM {schema}.queue_consumer c
-  WHERE c.consumer = consumer;
+  IF revised OR now() - seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > seen_at THEN
+    SELECT coalesce(json_agg(w), '[]') INTO warnings
+    FROM {schema}.queue_warnings(consumer, worker::uuid) w;
+  END IF;
 
   -- The stored heartbeat can be 900 ms older than this call.
-  status := json_build_object('lost', lost, 'is_drained', drained IS TRUE, 'lease_ms', greatest(lease_ms, 3000) - 900);
+  status := json_strip_nulls(json_build_object(
+    'lost', lost,
+    'is_drained', drained IS TRUE,
+    'lease_ms', greatest(lease_ms, 3000) - 900,
+    'warnings', warnings));
   COMMIT;
 END $body$;

@@ -37,7 +37,7 @@ CREATE TABLE {schema}.queue_consumer (
 );
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
--- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+-- replica takes nothing away from a new one. Only set_consumer() removes a type or a topic.
 CREATE TABLE {schema}.queue_declaration (
   consumer      text COLLATE "C" NOT NULL,
   declarer      uuid   NOT NULL,                 -- random for each process; a worker uses its id
@@ -46,8 +46,8 @@ CREATE TABLE {schema}.queue_declaration (
   declared_us   bigint NOT NULL,                 -- microseconds since 1970, like the following times
   first_us      bigint NOT NULL,                 -- when any process first declared these options
   live_until_us bigint NOT NULL,                 -- a relay extends this; a worker's heartbeats count too
-  replaced_us   bigint,                          -- since when its process is gone, while another runs
-  lapsed_us     bigint,
+  replaced_us   bigint,                          -- since when another file or SQL call is in its place
+  lapsed_us     bigint,                          -- when a relay of release 0.5.0 ended it
   PRIMARY KEY (consumer, declarer)
 ) WITH (fillfactor = 20);
 
@@ -105,6 +105,7 @@ CREATE TABLE {schema}.queue_topic (
 --   skipped    is dead, but does not block
 --   early      waits for a lower aggregate_seq
 --   discarded  was abandoned by an operator, or set aside because it may have been applied before
+--   aside      has stepped aside, and returns when a worker has a handler for it; see unhandled.sql
 --   reread     waits for the receiver to decode it again
 CREATE TABLE {schema}.queue (
   id             bigint      NOT NULL,           -- the order within the lane
@@ -137,6 +138,23 @@ WHERE state = 'early';
 
 CREATE INDEX queue_set_aside ON {schema}.queue (consumer, state, received_at)
 WHERE state IN ('discarded', 'reread');
+
+CREATE INDEX queue_aside ON {schema}.queue (consumer, event_type, lane)
+WHERE state = 'aside';
+
+-- One row for each listed type whose events have found no handler. A transaction locks the consumer's row in
+-- queue_counter before it changes these rows.
+CREATE TABLE {schema}.queue_unhandled (
+  consumer    text COLLATE "C" NOT NULL,
+  event_type  text        NOT NULL,
+  since       timestamptz NOT NULL DEFAULT now(),
+  lane        uuid,                               -- with `id`, the event that has had no handler since then
+  id          bigint,
+  is_reported boolean     NOT NULL DEFAULT false, -- a worker that declares no types got an event, and had no handler
+  aside_at    timestamptz,                        -- when an event last stepped aside
+  return_from uuid,                               -- the lane at which queue_return() continues
+  PRIMARY KEY (consumer, event_type)
+) WITH (fillfactor = 20);
 
 -- One row for each lane that has events. Only short transactions lock these rows, in the order of `lane`. A handler's
 -- transaction never does.
@@ -216,6 +234,8 @@ CREATE TABLE {schema}.queue_worker (
   started_at  timestamptz NOT NULL DEFAULT now(),
   seen_at     timestamptz NOT NULL,
   due_from    timestamptz NOT NULL,              -- at seen_at, no lane was due before this
+  event_types text,                              -- the result of queue_types_of()
+  revision    bigint,                            -- the consumer's revision at that time
   PRIMARY KEY (consumer, id)
 ) WITH (fillfactor = 20);
 

@@ -32,7 +32,6 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   policy  record;
-  due     refcursor;
   this    record;                                -- the current lane
   event   record;
   room    integer := max;                        -- how many more events fit into the batch
@@ -41,6 +40,18 @@ DECLARE
   lanes   uuid[];
   firsts  bigint[];
   lasts   bigint[];
+  types   jsonb;                                 -- see queue_types_of()
+  late    text[];                                -- see queue_returning()
+  passed  bigint;                                -- the id of an event of another type
+  passes  integer := 500;                        -- how many more of those this call may pass over
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  due CURSOR FOR
+    SELECT l.lane, l.head
+    FROM {schema}.queue_lane l
+    WHERE l.consumer = consumer AND l.due_at <= now()
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
 BEGIN
   IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
     RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
@@ -51,7 +62,7 @@ BEGIN
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c.lease_ms, c.is_paused INTO policy
+  SELECT c.lease_ms, c.is_paused, c.event_types INTO policy
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
   IF NOT FOUND THEN
@@ -73,17 +84,25 @@ BEGIN
     RETURN;
   END IF;
 
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  OPEN due FOR
-    SELECT l.lane, l.head
-    FROM {schema}.queue_lane l
-    WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
+  IF policy.event_types IS NOT NULL THEN
+    types := {schema}.queue_types_of(consumer, NULL);
+    late := ARRAY(SELECT * FROM {schema}.queue_returning(consumer, types, NULL));
+  END IF;
 
-  WHILE room > 0 LOOP
+  IF late <> '{}' THEN
+    PERFORM {schema}.queue_return(consumer, late, max);
+  END IF;
+
+  OPEN due;
+  WHILE room > 0 AND passes > 0 LOOP
     FETCH due INTO this;
     EXIT WHEN NOT FOUND;
+    passed := NULL;
+
+    IF late <> '{}' THEN
+      PERFORM {schema}.queue_return_lane(consumer, this.lane, late);
+      this.head := 0;
+    END IF;
 
     FOR event IN
       SELECT e.*
@@ -93,6 +112,11 @@ BEGIN
       LIMIT room
     LOOP
       EXIT WHEN event.state = 'dead';
+
+      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
+        passed := event.id;
+        EXIT;
+      END IF;
 
       -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
       bytes := bytes + coalesce(octet_length(event.payload), 0);
@@ -129,6 +153,14 @@ BEGIN
       UPDATE {schema}.queue_lane l
       SET due_at = NULL
       WHERE l.consumer = consumer AND l.lane = this.lane;
+    ELSIF passed IS NOT NULL THEN
+      passes := passes - 1;
+
+      -- Only a new cursor sees the lane's next event.
+      IF {schema}.queue_pass_over(consumer, this.lane, passed, NULL) THEN
+        CLOSE due;
+        OPEN due;
+      END IF;
     ELSIF room > 0 THEN
       -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
       PERFORM {schema}.queue_advance(consumer, ARRAY[this.lane]);

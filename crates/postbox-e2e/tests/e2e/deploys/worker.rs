@@ -1,0 +1,156 @@
+//! A worker of the Rust library, on a thread of its own. It adds a row to the table `effect` for each event that it applies.
+
+use super::DeploySite;
+use crate::support::harness::until;
+use postbox::worker::{Declaration, HandlerError, QueuedEvent};
+use sqlx::{AssertSqlSafe, Pool, Transaction, raw_sql};
+use std::fs::File;
+use std::thread::JoinHandle;
+use tokio::sync::oneshot;
+
+/// An application's code for one consumer.
+#[derive(Clone)]
+pub(super) struct Program {
+    pub(super) consumer: String,
+    /// The types that it has handlers for. `None` is one handler that never looks at the type.
+    pub(super) handlers: Option<Vec<&'static str>>,
+    pub(super) declaration: Option<Declaration>,
+}
+
+/// Dropping it stops it.
+pub(super) struct Worker {
+    stop: Option<oneshot::Sender<()>>,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// A consumer is renamed by appending `+`. Its effects and its log stay under its first name.
+pub(super) fn first_name(consumer: &str) -> &str {
+    consumer.trim_end_matches('+')
+}
+
+impl Program {
+    /// Declares the types of its handlers.
+    pub(super) fn new(consumer: &str, types: &[&'static str]) -> Program {
+        let declaration = Some(Declaration::types(types.to_vec()));
+        Program { consumer: consumer.into(), handlers: Some(types.to_vec()), declaration }
+    }
+
+    pub(super) fn with_policy(self, change: fn(Declaration) -> Declaration) -> Program {
+        Program { declaration: self.declaration.map(change), ..self }
+    }
+
+    /// Returns after the worker's first heartbeat.
+    pub(super) fn start(&self, site: &DeploySite) -> Worker {
+        let name = postbox_testkit::unique_name("worker");
+        let (stop, stopped) = oneshot::channel();
+        let thread = self.spawn(site, &name, Some(stopped));
+
+        let heartbeat = format!("SELECT 1 FROM postbox.queue_worker WHERE name = '{name}'");
+        until("the worker runs", || thread.is_finished() || !site.sql(&heartbeat).is_empty());
+        Worker { stop: Some(stop), thread: Some(thread) }
+    }
+
+    /// Runs until no event is due, as a scheduled job does.
+    pub(super) fn run_once(&self, site: &DeploySite) {
+        let thread = self.spawn(site, "scheduled", None);
+
+        until("the worker has finished", || thread.is_finished());
+        thread.join().unwrap();
+    }
+
+    fn spawn(&self, site: &DeploySite, name: &str, stopped: Option<oneshot::Receiver<()>>) -> JoinHandle<()> {
+        let Program { consumer, handlers, declaration } = self.clone();
+        let name = name.to_owned();
+        let url = site.url.clone();
+        let schema = site.schema().to_owned();
+        let server = site.server;
+        let log = File::options().create(true).append(true).open(site.log_file(&consumer)).unwrap();
+
+        // The same code is needed for two database types of sqlx.
+        macro_rules! work {
+            ($database:ty) => {{
+                let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
+                    if handlers.as_ref().is_some_and(|types| !types.contains(&&*event.event_type)) {
+                        return Err(HandlerError::unhandled(event));
+                    }
+
+                    let add_effect = format!(
+                        "INSERT INTO effect (consumer, event_type, number) VALUES ('{}', '{}', {})",
+                        first_name(&consumer),
+                        event.event_type,
+                        event.json::<i64>()?
+                    );
+                    raw_sql(AssertSqlSafe(add_effect)).execute(&mut **tx).await?;
+                    Ok(())
+                };
+
+                let worker = postbox::worker::Worker::new(Pool::<$database>::connect(&url).await.unwrap(), &consumer);
+                let worker = worker.schema(&schema).name(&name).concurrency(1);
+                let worker = declaration.into_iter().fold(worker, postbox::worker::Worker::declare);
+                match stopped {
+                    Some(stopped) => worker.run(async { drop(stopped.await) }, handler).await.unwrap(),
+                    None => worker.run_until_empty(handler).await.unwrap(),
+                }
+            }};
+        }
+
+        std::thread::spawn(move || {
+            let _logging =
+                tracing::subscriber::set_default(tracing_subscriber::fmt().with_ansi(false).with_writer(log).finish());
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+
+            if server.is_postgres() {
+                runtime.block_on(async { work!(sqlx::Postgres) })
+            } else {
+                runtime.block_on(async { work!(sqlx::MySql) })
+            }
+        })
+    }
+}
+
+impl Drop for Worker {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        // A second panic during a failing test would abort the process.
+        assert!(self.thread.take().unwrap().join().is_ok() || std::thread::panicking());
+    }
+}
+
+impl DeploySite {
+    pub(super) fn create_effects(&self) {
+        self.sql(
+            "CREATE TABLE effect (id serial PRIMARY KEY, consumer varchar(20), event_type varchar(20), number int)",
+        );
+    }
+
+    /// The types of all applied events, in their order.
+    pub(super) fn effects(&self) -> String {
+        self.sql("SELECT event_type FROM effect ORDER BY id").concat().join(" ")
+    }
+
+    #[track_caller]
+    pub(super) fn wait_for_effects(&self, types: &str) {
+        until(&format!("the effects are {types}"), || self.effects().len() >= types.len());
+        assert_eq!(self.effects(), types);
+    }
+
+    /// What all workers of a consumer have logged.
+    pub(super) fn worker_log(&self, consumer: &str) -> String {
+        std::fs::read_to_string(self.log_file(consumer)).unwrap()
+    }
+
+    pub(super) fn wait_for_worker_log(&self, consumer: &str, text: &str) -> String {
+        until(&format!("a worker logs {text:?}"), || self.worker_log(consumer).contains(text));
+        self.worker_log(consumer)
+    }
+
+    /// Waits until an event has found no handler, and then lets its time run out.
+    pub(super) fn let_events_step_aside(&self) {
+        self.wait_for_sql("SELECT 1 FROM postbox.queue WHERE state = 'suspect' AND last_outcome = 'unhandled'", "1");
+        self.pass_a_month();
+    }
+
+    fn log_file(&self, consumer: &str) -> std::path::PathBuf {
+        self.folder.file(&format!("{}.log", first_name(consumer)))
+    }
+}

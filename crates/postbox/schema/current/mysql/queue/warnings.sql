@@ -1,0 +1,118 @@
+-- What a worker should say in its log. dispatch_leases() adds these warnings to its reply every few seconds.
+
+DELIMITER ;;
+
+-- Makes a name one word of a shell command, and replaces its control characters.
+CREATE PROCEDURE {schema}.queue_quote(name text CHARACTER SET utf8mb4, OUT quoted text CHARACTER SET utf8mb4)
+NO SQL
+BEGIN
+  SET quoted = regexp_replace(name, '[[:cntrl:]]', ' ');
+
+  IF quoted REGEXP '[^A-Za-z0-9._:/-]' THEN
+    SET quoted = concat('''', replace(quoted, '''', '''"''"'''), '''');
+  END IF;
+END;;
+
+-- The warnings for a worker that gets these `types` and takes back the `late` ones, as a JSON array. `subject` tells
+-- apart those with the same code. Counts end at 1,000.
+CREATE PROCEDURE {schema}.queue_warnings(
+  who      varbinary(255),
+  types    longtext CHARACTER SET utf8mb4,
+  late     longtext CHARACTER SET utf8mb4,
+  OUT list longtext CHARACTER SET utf8mb4
+)
+READS SQL DATA
+BEGIN
+  DECLARE name, type, quoted, code, message text CHARACTER SET utf8mb4;
+  DECLARE exact varbinary(1020);
+  DECLARE has_aside boolean;
+  DECLARE size, place int DEFAULT 0;
+  DECLARE unhandled CURSOR FOR
+    SELECT u.event_type, u.aside_at IS NOT NULL
+    FROM {schema}.queue_unhandled u
+    WHERE u.consumer = who AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
+    ORDER BY u.event_type
+    LIMIT 100;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET type = NULL;
+
+  SET list = '[]';
+  CALL {schema}.queue_quote(who, name);
+
+  -- No index has the types, so this counts the events of all.
+  SELECT count(*) INTO size
+  FROM (
+    SELECT 1
+    FROM {schema}.queue e FORCE INDEX (queue_state)
+    WHERE e.consumer = who AND e.state = 'aside'
+    LIMIT 1000
+  ) counted;
+
+  OPEN unhandled;
+  listing: LOOP
+    FETCH unhandled INTO type, has_aside;
+
+    IF type IS NULL THEN
+      LEAVE listing;
+    END IF;
+
+    CALL {schema}.queue_quote(type, quoted);
+
+    IF json_contains(late, json_quote(type)) THEN
+      SET code = IF(has_aside, 'late', NULL);
+      SET message = concat(
+        'consumer ', name, ' now gets the events of the type ', quoted, ' that had stepped aside; they are late, so ',
+        'newer events of their aggregates may have come first'
+      );
+    ELSEIF NOT has_aside THEN
+      SET code = 'unhandled';
+      SET message = concat(
+        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events wait, and step ',
+        'aside after five minutes; hint: start a worker that has the handler'
+      );
+    ELSE
+      SET code = IF(size > 0, 'aside', NULL);
+      SET message = concat(
+        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events have stepped ',
+        'aside (at least ', size, ', with those of other types); hint: they return when a worker with the handler starts; ',
+        'if the handler is gone for good, run `postbox consumers remove ', name, ' --type ', quoted, '`'
+      );
+    END IF;
+
+    IF code IS NOT NULL THEN
+      SET list = json_merge_preserve(list, json_object('code', code, 'subject', type, 'text', message));
+    END IF;
+  END LOOP;
+  CLOSE unhandled;
+
+  SELECT coalesce(types, c.event_types) INTO types
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = who;
+
+  WHILE place < json_length(types) DO
+    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
+      place = place + 1;
+    SET exact = left(type, 255);
+
+    -- By default, the outbox keeps an event for seven days.
+    SELECT count(*) INTO size
+    FROM (
+      SELECT 1
+      FROM {schema}.queue_ignored i FORCE INDEX (queue_ignored_type)
+      WHERE i.consumer = who AND i.event_type = exact AND i.ignored_at > utc_timestamp(6) - INTERVAL 7 DAY
+      LIMIT 1000
+    ) counted;
+
+    IF size > 0 THEN
+      CALL {schema}.queue_quote(type, quoted);
+
+      SET message = concat(
+        'consumer ', name, ' has ignored events of the type ', quoted, ' before that type was declared (at least ', size,
+        '); hint: to deliver them, run `postbox consumers backfill ', name, ' --ignored`; if another service has ',
+        'published them, see `postbox check`'
+      );
+      SET list = json_merge_preserve(list, json_object('code', 'ignored', 'subject', type, 'text', message));
+    END IF;
+  END WHILE;
+END;;
+
+DELIMITER ;

@@ -1,0 +1,113 @@
+-- What a worker should say in its log. dispatch_leases() adds these warnings to its reply every few seconds.
+
+-- Makes a name one word of a shell command, and replaces its control characters.
+CREATE FUNCTION {schema}.queue_quote(name text)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $body$
+  SELECT CASE
+    WHEN $1 ~ '^[A-Za-z0-9._:/-]+$' THEN $1
+    ELSE '''' || replace(regexp_replace($1, '[[:cntrl:]]', ' ', 'g'), '''', '''"''"''') || ''''
+  END
+$body$;
+
+-- The warnings for a worker that has a heartbeat. `subject` tells apart those with the same code. Counts end at 1,000.
+CREATE FUNCTION {schema}.queue_warnings(consumer text, worker uuid)
+RETURNS TABLE (code text, subject text, text text)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  name      text := {schema}.queue_quote(consumer);
+  types     jsonb := {schema}.queue_types_of(consumer, worker);
+  wanted    jsonb;
+  late      text[];
+  unhandled record;
+  events    bigint;
+BEGIN
+  IF {schema}.queue_is_copy() THEN
+    code := 'copy';
+    subject := '';
+    text := format(
+      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  late := ARRAY(
+    SELECT {schema}.queue_returning(consumer, types, w.started_at)
+    FROM {schema}.queue_worker w
+    WHERE w.consumer = consumer AND w.id = worker);
+
+  FOR unhandled IN
+    SELECT u.event_type, u.aside_at, {schema}.queue_quote(u.event_type) AS quoted
+    FROM {schema}.queue_unhandled u
+    WHERE u.consumer = consumer AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
+    ORDER BY u.event_type
+    LIMIT 100
+  LOOP
+    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
+    PERFORM
+    FROM {schema}.queue e
+    WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN unhandled.event_type AND unhandled.event_type
+    ORDER BY e.event_type
+    LIMIT 1000;
+    GET DIAGNOSTICS events = ROW_COUNT;
+
+    subject := unhandled.event_type;
+    IF subject = ANY (late) THEN
+      CONTINUE WHEN unhandled.aside_at IS NULL;
+
+      code := 'late';
+      text := format(
+        'consumer %s now gets the events of the type %s that had stepped aside; they are late, so newer events of their '
+          || 'aggregates may have come first',
+        name, unhandled.quoted);
+    ELSIF unhandled.aside_at IS NULL THEN
+      code := 'unhandled';
+      text := format(
+        'no running worker of consumer %s has a handler for the type %s, so its events wait, and step aside after five '
+          || 'minutes; hint: start a worker that has the handler',
+        name, unhandled.quoted);
+    ELSE
+      CONTINUE WHEN events = 0;
+
+      code := 'aside';
+      text := format(
+        'no running worker of consumer %1$s has a handler for the type %2$s, so its events have stepped aside (at least '
+          || '%3$s); hint: they return when a worker with the handler starts; if the handler is gone for good, run '
+          || '`postbox consumers remove %1$s --type %2$s`',
+        name, unhandled.quoted, events);
+    END IF;
+    RETURN NEXT;
+  END LOOP;
+
+  SELECT coalesce(types, c.event_types::jsonb) INTO wanted
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- By default, the outbox keeps an event for seven days.
+  FOR subject IN SELECT jsonb_array_elements_text(wanted) LOOP
+    PERFORM
+    FROM {schema}.queue_ignored i
+    WHERE i.consumer = consumer
+      AND (i.event_type, i.ignored_at) > (subject, now() - interval '7 days')
+      AND i.event_type <= subject
+    ORDER BY i.event_type, i.ignored_at
+    LIMIT 1000;
+    GET DIAGNOSTICS events = ROW_COUNT;
+    CONTINUE WHEN events = 0;
+
+    code := 'ignored';
+    text := format(
+      'consumer %1$s has ignored events of the type %2$s before that type was declared (at least %3$s); hint: to deliver '
+        || 'them, run `postbox consumers backfill %1$s --ignored`; if another service has published them, see `postbox check`',
+      name, {schema}.queue_quote(subject), events);
+    RETURN NEXT;
+  END LOOP;
+END $body$;
