@@ -211,7 +211,7 @@ pub(crate) async fn take_back(history: &History, mark: &Mark, report: impl Fn(&s
             report(&advice::lateness(name, late));
         }
     }
-    history.link.clear_mark(mark).await
+    history.link.clear_mark(mark, &history.settings.relay_name()).await
 }
 
 /// The subscribers that an earlier release has stored, and that nobody has declared since.

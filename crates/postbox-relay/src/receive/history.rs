@@ -44,6 +44,7 @@ pub(crate) struct Entry {
     pub(crate) wanted_since: i64,
     /// Whether the consumer lists its type.
     pub(crate) is_listed: bool,
+    is_delayed: bool,
     row_id: i64,
     /// The event's id in the outbox, which differs from `id` for some tenants.
     outbox_event_id: Uuid,
@@ -61,7 +62,7 @@ pub(crate) struct Owed {
 }
 
 pub(crate) struct History {
-    settings: Box<Settings>,
+    pub(super) settings: Box<Settings>,
     stream: String,
     route: Route,
     admin: Arc<dyn Admin>,
@@ -109,6 +110,7 @@ impl History {
                     written_at,
                     wanted_since: additions.wanted_since(&message.destination, event.event_type()),
                     is_listed: types.is_none_or(|types| types.iter().any(|name| name == event.event_type())),
+                    is_delayed: false,
                     row_id: event.id(),
                     outbox_event_id: Uuid::from_bytes(event.event_id()),
                 });
@@ -181,10 +183,11 @@ impl History {
         let owed_from = if receipts.is_empty() { since } else { declared_at };
         let is_missing = |entry: &Entry| entry.written_at >= owed_from && !receipts.contains_key(&entry.id);
 
-        // The missing events go to the end of the queue, and so also follow the queued ones.
+        // The missing events go to the end of the queue, and so also follow the queued ones. A delayed event does not
+        // count, because a relay sends it when it is due, whichever other events it has read by then.
         let has_come = |entry: &Entry| receipts.get(&entry.id).is_some_and(|receipt| *receipt != Receipt::Ignored);
         let compared = entries.iter().filter(|entry| entry.is_listed && (is_missing(entry) || has_come(entry)));
-        let late = count_late(compared.map(|entry| (entry.key, has_come(entry))));
+        let late = count_late(compared.filter(|entry| !entry.is_delayed).map(|entry| (entry.key, has_come(entry))));
 
         entries.retain(is_missing);
         Ok(Owed { events: entries.iter().filter(|entry| entry.is_listed).count(), late, entries })
@@ -213,7 +216,9 @@ fn in_due_order(entries: Vec<Entry>, due_times: &HashMap<Uuid, i64>) -> Vec<Entr
     // A time of writing is not the time of the commit, so it must not move an event ahead of an earlier one.
     let mut latest = HashMap::new();
     let mut timed = Vec::new();
-    for entry in entries {
+    for mut entry in entries {
+        entry.is_delayed = due_times.contains_key(&entry.outbox_event_id);
+
         let time = latest.entry(entry.key).or_insert(entry.written_at);
         *time = entry.written_at.max(*time);
         timed.push((due_times.get(&entry.outbox_event_id).map_or(*time, |due| *due.max(time)), entry));

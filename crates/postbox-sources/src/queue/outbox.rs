@@ -21,6 +21,8 @@ pub struct Mark {
     pub is_set: bool,
     /// The names of the relays that hold one.
     pub holders: Vec<String>,
+    /// Each shard, with the relay that holds it.
+    shards: Vec<(i64, Option<String>)>,
     /// Rises whenever a relay acquires one.
     epochs: i64,
 }
@@ -29,6 +31,7 @@ pub struct Mark {
 struct Leases {
     table: String,
     mark: &'static str,
+    shard: &'static str,
     is_held: String,
     /// The assignments that end a lease.
     revoke: &'static str,
@@ -41,12 +44,14 @@ impl Link {
             Dialect::Postgres => Leases {
                 table: format!("{schema}.lease"),
                 mark: "named",
+                shard: "shard",
                 is_held: "until > clock_timestamp()".into(),
                 revoke: ", epoch = epoch + 1, owner = NULL, until = NULL",
             },
             Dialect::MySql => Leases {
                 table: format!("{schema}.table_lease"),
                 mark: "has_sink",
+                shard: "0",
                 is_held: format!("expires_at > {}", Dialect::MySql.now()),
                 revoke: ", epoch = epoch + 1",
             },
@@ -59,9 +64,9 @@ impl Link {
 
     async fn read_mark(&self, locking: &str) -> Result<Mark, SourceError> {
         let dialect = self.queue.dialect;
-        let Leases { table, mark, is_held, .. } = self.leases();
+        let Leases { table, mark, shard, is_held, .. } = self.leases();
         let read_leases = format!(
-            "SELECT {is_marked}, CASE WHEN {is_held} THEN owner END, epoch
+            "SELECT {is_marked}, CASE WHEN {is_held} THEN owner END, epoch, {shard}
              FROM {table}
              WHERE stream = '{MAIN_STREAM}'
              {locking}",
@@ -76,6 +81,7 @@ impl Link {
         Ok(Mark {
             is_set: rows.iter().any(|row| row.flag(0)),
             holders: rows.iter().filter_map(|row| row.optional_string(1)).map(name).collect(),
+            shards: rows.iter().map(|row| (row.int(3), row.optional_string(1).map(name))).collect(),
             epochs: rows.iter().map(|row| row.int(2)).sum(),
         })
     }
@@ -92,16 +98,19 @@ impl Link {
         self.query(ACTION, set_mark).await.map(drop)
     }
 
-    /// Returns false, and changes nothing, if a relay has acquired a lease since `seen` was read.
-    pub async fn clear_mark(&self, seen: &Mark) -> Result<bool, SourceError> {
+    /// Returns false, and changes nothing, if a relay has acquired a lease since `seen` was read. The mark stays on the
+    /// shards that others than `relay` held then, because they may go on sending to a broker.
+    pub async fn clear_mark(&self, seen: &Mark, relay: &str) -> Result<bool, SourceError> {
         self.query(ACTION, "BEGIN".into()).await?;
         let is_unchanged = self.read_mark("FOR UPDATE").await?.epochs == seen.epochs;
 
-        let Leases { table, mark, .. } = self.leases();
+        let Leases { table, mark, shard, .. } = self.leases();
+        let others = seen.shards.iter().filter(|(_, holder)| holder.as_ref().is_some_and(|name| name != relay));
+        let except_others = String::from_iter(others.map(|(number, _)| format!(" AND {shard} <> {number}")));
         let clear_mark = format!(
             "UPDATE {table}
              SET {mark} = FALSE
-             WHERE stream = '{MAIN_STREAM}' AND {is_unchanged};
+             WHERE stream = '{MAIN_STREAM}' AND {is_unchanged}{except_others};
              COMMIT"
         );
         self.query(ACTION, clear_mark).await.map(|_| is_unchanged)

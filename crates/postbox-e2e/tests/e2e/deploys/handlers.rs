@@ -5,7 +5,7 @@
 use super::DeploySite;
 use super::worker::Program;
 use crate::support::harness::{Running, until};
-use crate::support::site::{Server, on_all_servers};
+use crate::support::site::{Server, Site, on_all_servers};
 use postbox::worker::Declaration;
 
 on_all_servers! {
@@ -268,4 +268,19 @@ fn events_that_have_stepped_aside_survive_a_rename(server: Server) {
 
     site.postbox("consumers rename mail post --yes");
     assert_eq!(site.apply("post"), "paid");
+}
+
+#[test]
+fn a_worker_says_that_it_waits_in_a_copy_on_postgres() {
+    let (site, relay) = site_with_relay(Server::Postgres);
+    site.deliver("placed");
+    relay.stop();
+
+    let name = postbox_testkit::unique_name("copy");
+    site.postgres().execute("postgres", &format!("CREATE DATABASE {name} TEMPLATE {}", site.database)).unwrap();
+    let copy = DeploySite { site: Site::existing(&name) };
+
+    let _worker = mail(&["placed"]).start(&copy);
+    copy.wait_for_worker_log("mail", "restored or copied");
+    assert_eq!(copy.effects(), "");
 }

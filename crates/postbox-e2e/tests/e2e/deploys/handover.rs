@@ -8,12 +8,15 @@
 //! runs each function as a test on PostgreSQL and on MySQL.
 
 use super::DeploySite;
+use crate::support::harness::until;
 use crate::support::site::{Server, on_both};
 
 on_both!(
     a_file_takes_the_stream_back_in_order
     a_command_takes_the_stream_back
     a_take_back_has_a_timer_where_it_was_due
+    a_take_back_needs_consent_to_reorder
+    a_timer_that_has_come_does_not_stop_a_take_back
     a_relay_that_prints_also_serves_the_consumers
     a_topic_that_is_left_behind_is_named
     a_dropped_files_topics_keep_their_meaning
@@ -67,6 +70,65 @@ fn a_command_takes_the_stream_back(server: Server) {
     assert_eq!(site.apply("billing"), "first second third fourth");
 }
 
+/// PostgreSQL records a relay's sink and gives it the lease in two statements. The trigger acts as a take-back between them.
+#[test]
+fn a_take_back_just_before_a_broker_leads_hides_no_event_on_postgres() {
+    let site = DeploySite::new(Server::Postgres);
+    site.postbox("consumers add billing --yes");
+    site.sql("CREATE FUNCTION clear() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN NEW.named = false; RETURN NEW; END'");
+    site.sql(
+        "CREATE TRIGGER take_back BEFORE UPDATE ON postbox.lease
+         FOR EACH ROW WHEN (NEW.owner IS NULL AND NOT OLD.named)
+         EXECUTE FUNCTION clear()",
+    );
+
+    let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
+    site.deliver("first");
+    broker.stop();
+
+    let _running = site.run(&format!("--config {}", site.queue_file(&[("billing", "")])));
+    site.deliver("second");
+    assert_eq!(site.apply("billing"), "first second");
+}
+
+#[test]
+fn a_shard_that_stays_longer_with_a_broker_is_taken_back_on_postgres() {
+    const AGGREGATES: usize = 20;
+
+    let site = DeploySite::new(Server::Postgres);
+    site.postbox("consumers add billing --yes");
+
+    let lead = |name: &str, file: &str| {
+        let mut command = site.folder.command(&["relay", "--config", file]);
+        command.env("POSTBOX__RELAY__NAME", name).env("POSTBOX__HTTP__LISTEN", "off");
+
+        let relay = site.folder.spawn(command.env("POSTBOX__STREAM__MAIN__SHARDS", "2"));
+        relay.stderr.wait_for("lease acquired");
+        relay
+    };
+    let deliver = |event_type: &str| {
+        site.sql(&format!(
+            "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type)
+             SELECT current_database(), n::text, '{event_type}'
+             FROM generate_series(1, {AGGREGATES}) n"
+        ));
+        until("both shards have published", || {
+            let status = site.folder.json(&["status", "--json"]);
+            status.as_array().unwrap().iter().filter(|it| it["stream"] == "main").all(|it| it["pending"] == 0)
+        });
+    };
+
+    let broker = lead("old", &site.broker_file(&[]));
+    let _direct = lead("new", &site.queue_file(&[("billing", "")]));
+    deliver("first");
+    deliver("second");
+    broker.stop();
+    deliver("third");
+
+    let queued = site.sql("SELECT string_agg(event_type, ' ' ORDER BY id) FROM postbox.queue GROUP BY aggregate_id");
+    assert_eq!(queued.concat(), ["first second third"; AGGREGATES]);
+}
+
 fn a_take_back_has_a_timer_where_it_was_due(server: Server) {
     let site = DeploySite::new(server);
     site.postbox("consumers add billing --yes");
@@ -77,6 +139,35 @@ fn a_take_back_has_a_timer_where_it_was_due(server: Server) {
 
     site.postbox("consumers take-back --yes");
     assert_eq!(site.apply("billing"), "placed paid due");
+}
+
+fn a_take_back_needs_consent_to_reorder(server: Server) {
+    let site = DeploySite::new(server);
+    site.postbox("consumers add billing --yes");
+
+    let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
+    site.deliver("placed paid");
+    broker.stop();
+    site.postbox("events replay --type paid --consumer billing --yes");
+
+    site.folder.run(&["consumers", "take-back", "--yes"]).failed_with(1, &["1 events come after", "--allow-late"]);
+    site.postbox("consumers take-back --allow-late --yes");
+    assert_eq!(site.apply("billing"), "paid placed");
+}
+
+fn a_timer_that_has_come_does_not_stop_a_take_back(server: Server) {
+    let site = DeploySite::new(server);
+    site.postbox("consumers add billing --yes");
+
+    let broker = site.lead(&format!("--config {}", site.broker_file(&[])));
+    site.pay_before_the_timeout();
+    broker.stop();
+    for event_type in ["placed", "due"] {
+        site.postbox(&format!("events replay --type {event_type} --consumer billing --yes"));
+    }
+
+    site.postbox("consumers take-back --yes");
+    assert_eq!(site.apply("billing"), "placed due paid");
 }
 
 fn a_relay_that_prints_also_serves_the_consumers(server: Server) {

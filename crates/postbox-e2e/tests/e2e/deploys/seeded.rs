@@ -193,9 +193,9 @@ impl Run<'_> {
 
     fn rename(&mut self, service: usize, mut release: Release) {
         let (old, types) = release.consumers.pop_first().unwrap();
-        release.consumers.insert(format!("{old}+"), types);
+        release.consumers.insert(format!("{old}_"), types);
 
-        self.site.postbox(&format!("consumers rename {old} {old}+ --yes"));
+        self.site.postbox(&format!("consumers rename {old} {old}_ --yes"));
         self.second_programs[service] = None;
         (0..2).for_each(|_| self.replace(service, 0, &release));
     }
@@ -318,7 +318,7 @@ impl Run<'_> {
             for (_, hint) in
                 self.follow_check().lines().filter_map(|line| line.split_once("`postbox consumers backfill"))
             {
-                let arguments = hint.split('`').next().unwrap().replace('\'', "");
+                let arguments = hint.split('`').next().unwrap();
                 site.postbox(&format!("consumers backfill{arguments} --yes"));
             }
             self.oracle.unapplied(site, published).is_empty()

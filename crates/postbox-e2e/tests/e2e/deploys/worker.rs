@@ -23,9 +23,9 @@ pub(super) struct Worker {
     thread: Option<JoinHandle<()>>,
 }
 
-/// A consumer is renamed by appending `+`. Its effects and its log stay under its first name.
+/// A consumer is renamed by appending `_`. Its effects and its log stay under its first name.
 pub(super) fn first_name(consumer: &str) -> &str {
-    consumer.trim_end_matches('+')
+    consumer.trim_end_matches('_')
 }
 
 impl Program {

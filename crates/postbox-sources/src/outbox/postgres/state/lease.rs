@@ -102,7 +102,8 @@ pub(crate) async fn acquire(
     let ttl = options.ttl.as_secs_f64();
     let lacks_sink = options.told == Told::Nothing;
     let archives = options.archive.is_some();
-    let parameters: [(&(dyn ToSql + Sync), Type); 8] = [
+    let has_sink = options.told == Told::Place;
+    let parameters: [(&(dyn ToSql + Sync), Type); 9] = [
         (&stream, Type::TEXT),
         (&options.shard, Type::INT2),
         (&owner, Type::TEXT),
@@ -111,6 +112,7 @@ pub(crate) async fn acquire(
         (&previous_epoch, Type::INT8),
         (&lacks_sink, Type::BOOL),
         (&archives, Type::BOOL),
+        (&has_sink, Type::BOOL),
     ];
 
     let acquired =
@@ -334,7 +336,7 @@ fn record_sink_sql(schema: &str) -> String {
 }
 
 /// Gives the lease to the owner $3 for $4 seconds, if it is free. A relay without a sink ($7) cannot acquire a stream
-/// that has one.
+/// that has one. A relay with a sink ($9) records that again, because the last holder may just have taken the stream back.
 ///
 /// A lease that expires impossibly late was taken before the server's clock moved back, and counts as expired.
 ///
@@ -351,6 +353,7 @@ fn acquire_sql(schema: &str) -> String {
            until = clock_timestamp() + make_interval(secs => $4),
            lasts = make_interval(secs => $4),
            archives = archives OR $8,
+           named = named OR $9,
            {count_crash}
          WHERE stream = $1 AND shard = $2 AND shards = $5
            AND NOT ($7 AND named)
