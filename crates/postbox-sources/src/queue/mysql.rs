@@ -84,12 +84,14 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
     let fence = part.term.map(|term| format!(" AND term = '{term}'")).unwrap_or_default();
     let guard = part.guard;
 
+    // The guard has a statement of its own, so that it sees the changes of whoever held the lock, such as a rename.
     let mut sql = format!(
         "BEGIN;
-         SELECT 'receiver', last_id, @@max_allowed_packet, {guard}
+         SELECT 'receiver', last_id, @@max_allowed_packet
          FROM {schema}.queue_receiver
          WHERE consumer = {name}{fence}
-         FOR UPDATE"
+         FOR UPDATE;
+         SELECT 'guard' FROM DUAL WHERE {guard}"
     );
     if let Some(CheckpointSql { condition, .. }) = part.checkpoint {
         sql += &format!("; SELECT 'topic' FROM {schema}.queue_topic WHERE {condition}");
@@ -115,11 +117,11 @@ async fn lock(inlet: &Inlet, part: Part<'_>, is_migrated: bool) -> Result<Option
     // The first column of each row is either a label or the id of a known event.
     let rows = inlet.query(ACTION, sql).await?;
     let labelled = |label: &str| rows.iter().find(|row| row.text(0) == label);
-    if part.checkpoint.is_some() && labelled("topic").is_none() {
+    if labelled("guard").is_none() || part.checkpoint.is_some() && labelled("topic").is_none() {
         return Ok(None);
     }
 
-    Ok(labelled("receiver").filter(|receiver| receiver.flag(3)).map(|receiver| Locked {
+    Ok(labelled("receiver").map(|receiver| Locked {
         last_id: receiver.int(1),
         packet_bytes: receiver.int(2) as usize,
         known: rows.iter().filter_map(|row| row.text(0).parse().ok()).collect(),

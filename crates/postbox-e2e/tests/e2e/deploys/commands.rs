@@ -8,7 +8,7 @@
 use super::DeploySite;
 use crate::support::harness::until;
 use crate::support::site::{Server, on_both};
-use sqlx::{Connection, PgConnection, raw_sql};
+use sqlx::{Connection, MySqlConnection, PgConnection, raw_sql};
 
 on_both!(
     a_renamed_consumer_repeats_nothing
@@ -113,6 +113,38 @@ fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
         drop(blocker);
     });
     site.wait_for_queued("new", 2);
+    running.stop();
+
+    assert_eq!(site.apply("new"), "first second");
+}
+
+#[test]
+fn a_batch_that_waits_for_a_rename_on_mysql_reaches_the_new_name() {
+    let site = DeploySite::new(Server::MySql);
+    let running = site.run("--consumer old");
+    site.deliver("first");
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let mut blocker = runtime.block_on(MySqlConnection::connect(&site.url)).unwrap();
+    runtime.block_on(raw_sql("LOCK TABLES queue_position READ").execute(&mut blocker)).unwrap();
+
+    let wait_for_statement = |pattern: &str| {
+        let find_statement = format!(
+            "SELECT 1
+             FROM information_schema.processlist
+             WHERE db = database() AND time > 0 AND info LIKE '{pattern}'"
+        );
+        until(&format!("a statement like {pattern} waits"), || !site.sql(&find_statement).is_empty());
+    };
+    std::thread::scope(|scope| {
+        scope.spawn(|| site.postbox("consumers rename old new --yes"));
+        wait_for_statement("DELETE%queue_position%");
+
+        site.publish("second");
+        wait_for_statement("SELECT _receiver%");
+        drop(blocker);
+    });
+    site.wait_for_status("pending", 0);
     running.stop();
 
     assert_eq!(site.apply("new"), "first second");
