@@ -121,7 +121,8 @@ fn a_batch_that_waits_for_a_rename_on_postgres_reaches_the_new_name() {
 #[test]
 fn a_batch_that_waits_for_a_rename_on_mysql_reaches_the_new_name() {
     let site = DeploySite::new(Server::MySql);
-    let running = site.run("--consumer old");
+    // The batch goes to `audit` first. The relay thereby reads the list as it is just before the rename commits.
+    let running = site.run("--consumer audit --consumer old");
     site.deliver("first");
 
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
