@@ -239,9 +239,8 @@ impl Queues {
                 self.warn_once(advice.to_string());
             }
 
-            // For each new list, `passed_over` counts the
-            // events of those types that it ignored earlier. A retired consumer was removed, renamed or unsubscribed,
-            // and wants none.
+            // For each new list, `passed_over` counts the events of those types that the consumer ignored earlier. A
+            // retired consumer was removed, renamed or unsubscribed, and wants none.
             let has_new_types = self.state().warned.insert(format!("{name}: {:?}", consumer.event_types()));
             if has_new_types && !consumer.is_retired() {
                 let count =

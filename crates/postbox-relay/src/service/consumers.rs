@@ -98,7 +98,9 @@ impl Consumer<'_> {
             code: "unhandled",
             stops_all: false,
             message: format!("Events that wait for a handler: {}", work.unhandled),
-            hint: "deploy a worker that handles their type and version; if none has their type, they step aside after 5 minutes".into(),
+            hint: "deploy a worker that handles their type and version; if none has their type, they step aside \
+                   after 5 minutes"
+                .into(),
         });
         let aside = self.status.work.as_ref().filter(|work| !work.aside.is_empty()).map(|work| WorkerProblem {
             code: "aside",
