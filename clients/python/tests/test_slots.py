@@ -13,12 +13,15 @@ import pytest
 import wrapt
 from psycopg_pool import ConnectionPool
 from sqlalchemy import StaticPool, create_engine
+from sqlalchemy.event import listens_for
 
 import postbox.sqlalchemy
 from conftest import Queue, counts, until, with_driver
 from postbox import AsyncWorker, NotInTransaction, PostboxError, Worker
+from postbox._database import Pool
 from postbox._versions import private
 from postbox._worker.dispatcher import Dispatcher
+from postbox._worker.turns import turns_of
 from postbox.psycopg import async_database, database
 
 INSERT = "INSERT INTO effect SELECT count(*) FROM effect"
@@ -64,6 +67,29 @@ def test_a_heartbeat_never_shares_the_handlers_connection(kind, queue, url, monk
 
     engine.dispose()
     assert (counts(queue.db), queue.is_dead()) == ((2, 0), None)
+
+
+def test_the_first_handler_waits_until_a_static_pool_has_its_connection_back(queue, url):
+    engine = create_engine(with_driver(url, "psycopg"), poolclass=StaticPool)
+    turns = turns_of(Pool(engine.pool, 1))
+    has_written = threading.Event()
+    is_reset = threading.Event()
+
+    @listens_for(engine, "reset", once=True)
+    def reset_late(connection, _record, _state):
+        until(lambda: turns.is_contended or has_written.is_set())
+        connection.rollback()
+        is_reset.set()
+
+    def handler(tx, event):
+        tx.exec_driver_sql(INSERT)
+        has_written.set()
+        until(is_reset.is_set)
+
+    queue.drain(postbox.sqlalchemy.database(engine), handler)
+
+    engine.dispose()
+    assert (counts(queue.db), queue.is_dead()) == ((1, 0), None)
 
 
 def test_slots_share_the_connection_of_an_unknown_pool(queue, url):

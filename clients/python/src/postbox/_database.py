@@ -28,6 +28,8 @@ class _Rollback(Exception):
 class Pool:
     identity: object
     size: int
+    # Whether it lends its connection again while that is in use, instead of making the caller wait.
+    lends_twice: bool = False
 
 
 class Link(ABC, Generic[Tx]):

@@ -167,7 +167,7 @@ class _Link(Link[Any]):
         pool = sync_connection.engine.pool
         self.is_kept = isinstance(pool, NullPool)
         if isinstance(pool, StaticPool | AssertionPool):
-            self.pool = Pool(pool, 1)
+            self.pool = Pool(pool, 1, lends_twice=True)
         elif isinstance(pool, QueuePool) and (overflow := _versions.private("sqlalchemy", pool, "_max_overflow")) >= 0:
             self.pool = Pool(pool, pool.size() + overflow)
 

@@ -134,10 +134,16 @@ class Lines:
         async with line.lock, AsyncExitStack() as stack:
             if self._has_one_connection and not has_turn:
                 await stack.enter_async_context(self.turn())
+                has_turn = True
 
             is_sound = False
             try:
                 await self._connect(line)
+
+                # The worker's first connection has only now revealed its pool.
+                if not has_turn and self.turns and self.turns.pool.lends_twice:
+                    await stack.enter_async_context(self.turn())
+
                 if line.link.is_kept:
                     await stack.enter_async_context(self._drivers.setdefault(id(line.link.driver), asyncio.Lock()))
 
