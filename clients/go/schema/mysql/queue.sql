@@ -2483,17 +2483,22 @@ BEGIN
       MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
   END IF;
 
+  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
   SELECT count(*) INTO is_known
+  FROM `postbox`.queue_receiver r
+  WHERE r.consumer = who
+  FOR UPDATE;
+
+  SELECT count(*) > 0 AND is_known INTO is_known
   FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND c.renamed_to IS NULL;
+  WHERE c.consumer = who AND c.renamed_to IS NULL
+  FOR UPDATE;
 
   IF NOT is_known THEN
     SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
       MESSAGE_TEXT =
         'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
   END IF;
-
-  CALL `postbox`.queue_lock(who);
 
   IF patterns <> '[]' THEN
     CALL `postbox`.queue_narrow(who, '$.topics', patterns, missing);
@@ -3489,5 +3494,5 @@ WHERE locate('MariaDB', version())
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 7, '29b37db66b341abd', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 7, 'a917f88cfa2a4053', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

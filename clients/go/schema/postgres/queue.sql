@@ -4434,10 +4434,11 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 BEGIN
+  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
   WITH returned AS (
     UPDATE "postbox".queue e
     SET state = 'suspect', retry_at = NULL, last_outcome = NULL, error = NULL
-    WHERE e.consumer = consumer AND e.lane = lane AND e.state = 'aside' AND e.event_type = ANY (types)
+    WHERE e.consumer = consumer AND e.lane = lane AND concat(e.state) = 'aside' AND e.event_type = ANY (types)
     RETURNING e.id)
   INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
   SELECT consumer, lane, min(r.id)
@@ -4533,7 +4534,8 @@ SET jit = off
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  this text := '';
+  -- A variable would otherwise take the collation of the argument, and not that of the index.
+  this text COLLATE "default" := '';
 BEGIN
   LOOP
     SELECT e.event_type INTO this
@@ -5548,7 +5550,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, 'fde6c6c5575745e0', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, 'd8e3fd90539314fc', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

@@ -196,12 +196,21 @@ SET enable_sort = off
 SET jit = off
 SET plan_cache_mode = force_generic_plan
 AS $$
+DECLARE
+  scans bigint;
 BEGIN
   PERFORM store('busy', 'aside', new_ids(1));
   CALL lap();
 
-  PERFORM postbox.queue_find_aside('busy');
+  -- A name that comes from a column has that column's collation.
+  PERFORM postbox.queue_find_aside('busy' COLLATE "C");
   CALL lap('sweep: queue_find_aside');
+
+  -- A scan of this whole index reads too few buffers for the counts to show it.
+  scans := pg_stat_get_xact_numscans('postbox.queue_aside'::regclass);
+  PERFORM postbox.queue_return_lane('busy', (new_ids(1))[1], '{paid}');
+  ASSERT pg_stat_get_xact_numscans('postbox.queue_aside'::regclass) = scans;
+  CALL lap('queue_return_lane');
 
   PERFORM postbox.queue_return('busy', '{paid}', 1);
   CALL lap('sweep: queue_return');

@@ -5,9 +5,11 @@
 use super::DeploySite;
 use super::handlers::{mail, site_with_relay};
 use super::worker::Program;
+use crate::support::harness::until;
 use crate::support::hints::follow_hint;
 use crate::support::site::{Server, on_all_servers};
 use serde_json::{Value, json};
+use sqlx::{Connection, MySqlConnection, raw_sql};
 
 on_all_servers! {
     add_only_adds
@@ -83,6 +85,33 @@ fn a_migration_replaces_the_list(server: Server) {
     site.wait_for_effects("placed shipped");
     assert_eq!(listed(&site, "event_types"), json!(["placed", "shipped"]));
     assert_eq!(site.folder.json(&["events", "log", "--json"])[0]["verb"], "set");
+}
+
+/// MariaDB has snapshot isolation by default from 11.6 on. MySQL skips that setting as a comment.
+#[test]
+fn a_migration_waits_for_a_batch_on_mysql() {
+    let site = DeploySite::new(Server::MySql);
+    site.postbox("consumers add mail --type placed --type paid --yes");
+
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let mut relay = runtime.block_on(MySqlConnection::connect(&site.url)).unwrap();
+    let mut as_relay = |sql: &'static str| runtime.block_on(raw_sql(sql).execute(&mut relay)).unwrap();
+    as_relay("BEGIN; UPDATE queue_receiver SET received = received + 1");
+
+    let migration = r#"/*M! SET innodb_snapshot_isolation = ON */;
+        BEGIN;
+        CALL set_consumer('mail', '{"event_types": ["placed"]}');
+        COMMIT"#;
+    let find_waiting = "SELECT 1
+        FROM information_schema.processlist
+        WHERE db = database() AND time > 0 AND info LIKE '%queue_receiver%FOR UPDATE'";
+
+    std::thread::scope(|scope| {
+        let migration = scope.spawn(|| site.sql(migration));
+        until("the migration waits", || migration.is_finished() || !site.sql(find_waiting).is_empty());
+        as_relay("COMMIT");
+    });
+    assert_eq!(listed(&site, "event_types"), json!(["placed"]));
 }
 
 /// Such a worker cannot say that it has no handler, so it relies on the list.

@@ -254,17 +254,22 @@ BEGIN
       MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
   END IF;
 
+  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
   SELECT count(*) INTO is_known
+  FROM {schema}.queue_receiver r
+  WHERE r.consumer = who
+  FOR UPDATE;
+
+  SELECT count(*) > 0 AND is_known INTO is_known
   FROM {schema}.queue_consumer c
-  WHERE c.consumer = who AND c.renamed_to IS NULL;
+  WHERE c.consumer = who AND c.renamed_to IS NULL
+  FOR UPDATE;
 
   IF NOT is_known THEN
     SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
       MESSAGE_TEXT =
         'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
   END IF;
-
-  CALL {schema}.queue_lock(who);
 
   IF patterns <> '[]' THEN
     CALL {schema}.queue_narrow(who, '$.topics', patterns, missing);

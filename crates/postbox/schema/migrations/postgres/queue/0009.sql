@@ -393,10 +393,11 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 BEGIN
+  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
   WITH returned AS (
     UPDATE {schema}.queue e
     SET state = 'suspect', retry_at = NULL, last_outcome = NULL, error = NULL
-    WHERE e.consumer = consumer AND e.lane = lane AND e.state = 'aside' AND e.event_type = ANY (types)
+    WHERE e.consumer = consumer AND e.lane = lane AND concat(e.state) = 'aside' AND e.event_type = ANY (types)
     RETURNING e.id)
   INSERT INTO {schema}.queue_lane AS l (consumer, lane, head)
   SELECT consumer, lane, min(r.id)
@@ -492,7 +493,8 @@ SET jit = off
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  this text := '';
+  -- A variable would otherwise take the collation of the argument, and not that of the index.
+  this text COLLATE "default" := '';
 BEGIN
   LOOP
     SELECT e.event_type INTO this
