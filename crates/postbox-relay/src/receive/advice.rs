@@ -4,7 +4,7 @@
 //! table of event ids by which a consumer drops duplicates.
 
 use postbox_sources::admin::Finding;
-use postbox_sources::internal::queue::{MAIN_STREAM, SET_ASIDE, StoredConsumer};
+use postbox_sources::internal::queue::{MAIN_STREAM, SET_ASIDE, StoredConsumer, TYPE_REMOVED};
 use std::fmt;
 
 /// A problem, with a hint that says how to fix it.
@@ -102,6 +102,20 @@ pub(crate) fn ignored_events(consumer: &StoredConsumer, counts: &[(String, u64)]
     };
     let problem = format!("consumer {name} has ignored events that it wants now: {}", counts.join(", "));
     (!counts.is_empty()).then_some(Advice { problem, hint })
+}
+
+/// Reports the events that the removal of their type has discarded, once the consumer has that type again.
+pub(crate) fn removed_with_type(name: &str, event_type: &str, count: u64) -> Advice {
+    Advice {
+        problem: format!(
+            "consumer {name} has the type {event_type:?} again, whose removal has discarded {count} events"
+        ),
+        hint: format!(
+            "to apply them, run `postbox events retry --consumer {} --state discarded --type {} --error '{TYPE_REMOVED}'`",
+            shell_quote(name),
+            shell_quote(event_type)
+        ),
+    }
 }
 
 /// Reports repeated events that were stored as discarded, because the inbox cannot tell whether they are duplicates.

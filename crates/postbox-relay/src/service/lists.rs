@@ -112,10 +112,15 @@ impl Membership<'_> {
     }
 
     /// What is left of each list from which `removed` takes a name.
-    pub(crate) fn without(&self, name: &str, removed: &Lists) -> Result<Lists, Error> {
+    pub(crate) async fn without(&self, name: &str, removed: &Lists) -> Result<Lists, Error> {
         let consumer = self.existing(name)?;
-        let before = lists_of(consumer);
         let named_types = Vec::from_iter(consumer.named_types().unwrap_or_default());
+
+        // A relay of release 0.5.0 can take a type off the list while its events are aside.
+        let mut before = lists_of(consumer);
+        if !before.types.is_empty() {
+            before.types = joined(&before.types, &self.link.types_aside(name).await?);
+        }
 
         Ok(Lists {
             types: remainder(name, "type", &before.types, &removed.types, &named_types)?,

@@ -71,6 +71,9 @@ impl Service {
             // aside if they are too old for the inbox to recognize.
             let counts = link.passed_over(consumer, database.section.retention).await?;
             findings.extend(advice::ignored_events(consumer, &counts).map(Advice::warning));
+            for (event_type, count) in link.removed_with_type(consumer).await? {
+                findings.push(advice::removed_with_type(name, &event_type, count).warning());
+            }
             findings.extend(advice::set_aside(name, link.set_aside(name).await?).map(Advice::warning));
             findings.extend(advice::dropped_topics(consumer).map(Advice::warning));
 

@@ -82,13 +82,26 @@ impl Link {
         let count_events = format!(
             "SELECT count(*)
              FROM {schema}.queue
-             WHERE {own_rows} AND state <> 'discarded' AND {is_wanted} AND NOT {is_kept}",
+             WHERE {own_rows} AND state <> 'discarded' AND ({is_wanted} OR state = 'aside') AND NOT {is_kept}",
             schema = queue.schema,
             own_rows = queue.consumers_sql(Some(&consumer.name)),
             is_wanted = queue.has_type_sql("event_type", consumer.event_types().as_deref()),
             is_kept = queue.has_type_sql("event_type", Some(types)),
         );
         Ok(self.query("count the queue", count_events).await?[0].int(0).unsigned_abs())
+    }
+
+    /// The types of the events that have stepped aside.
+    pub async fn types_aside(&self, consumer: &str) -> Result<Vec<String>, SourceError> {
+        let list_types = format!(
+            "SELECT DISTINCT {event_type}
+             FROM {schema}.queue
+             WHERE {own_rows} AND state = 'aside'",
+            event_type = self.queue.dialect.exact("event_type"),
+            schema = self.queue.schema,
+            own_rows = self.queue.consumers_sql(Some(consumer)),
+        );
+        Ok(self.query("read the queue's types", list_types).await?.iter().map(|row| row.text(0)).collect())
     }
 
     /// Makes sure that the consumer exists, so that it can be paused before it gets its first event.

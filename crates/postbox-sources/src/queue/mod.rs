@@ -42,7 +42,7 @@ pub use lease::Report;
 pub use link::Link;
 pub use operations::Operation;
 pub use outbox::Mark;
-pub use receipts::{Memory, Receipt};
+pub use receipts::{Memory, Receipt, TYPE_REMOVED};
 pub use recognition::Recognition;
 pub use registration::Policy;
 pub use reread::Reread;

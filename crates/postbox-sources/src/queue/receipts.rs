@@ -11,6 +11,8 @@ const ACTION: &str = "look up past events";
 /// `queue_ignored` stores this many characters of a type.
 pub(super) const TYPE_CHARS_MAX: usize = 255;
 pub(super) const IDS_PER_QUERY: usize = 5_000;
+/// The error that `set_consumer` gives to the events that it discards, so that an operator can select those.
+pub const TYPE_REMOVED: &str = "its type was removed from the consumer";
 const COUNTED_MAX: usize = 100_000;
 /// An event's time comes from its producer's clock, which may be ahead of the consumer's.
 const CLOCK_MARGIN_US: i64 = 300_000_000;
@@ -98,13 +100,7 @@ impl Link {
         period: Duration,
     ) -> Result<Vec<(String, u64)>, SourceError> {
         let queue = &self.queue;
-        let is_wanted = match consumer.wanted_types() {
-            Some(types) if !types.is_empty() => {
-                let stored = types.iter().map(|name| String::from_iter(name.chars().take(TYPE_CHARS_MAX)));
-                format!("event_type IN {}", queue.dialect.literals(stored))
-            }
-            _ => "TRUE".into(),
-        };
+        let is_wanted = self.is_wanted_sql(consumer);
 
         let count_types = format!(
             "SELECT event_type, count(*)
@@ -123,6 +119,38 @@ impl Link {
         );
         let rows = self.query(ACTION, count_types).await?;
         Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
+    }
+
+    /// The number of events that were discarded when their type was removed, for each type that the consumer wants again.
+    pub async fn removed_with_type(&self, consumer: &StoredConsumer) -> Result<Vec<(String, u64)>, SourceError> {
+        let count_types = format!(
+            "SELECT event_type, count(*)
+             FROM (
+               SELECT {event_type} AS event_type
+               FROM {schema}.queue
+               WHERE {own_rows} AND state = 'discarded' AND error = '{TYPE_REMOVED}'
+             ) removed
+             WHERE {is_wanted}
+             GROUP BY event_type
+             ORDER BY event_type",
+            event_type = self.queue.dialect.exact("event_type"),
+            schema = self.queue.schema,
+            own_rows = self.queue.consumers_sql(Some(&consumer.name)),
+            is_wanted = self.is_wanted_sql(consumer),
+        );
+        let rows = self.query(ACTION, count_types).await?;
+        Ok(rows.iter().map(|row| (row.text(0), row.int(1).unsigned_abs())).collect())
+    }
+
+    /// The condition that the consumer wants the type in the column `event_type`.
+    fn is_wanted_sql(&self, consumer: &StoredConsumer) -> String {
+        match consumer.wanted_types() {
+            Some(types) if !types.is_empty() => {
+                let stored = types.iter().map(|name| String::from_iter(name.chars().take(TYPE_CHARS_MAX)));
+                format!("event_type IN {}", self.queue.dialect.literals(stored))
+            }
+            _ => "TRUE".into(),
+        }
     }
 
     /// The inbox may have forgotten the events that were written up to this time, in microseconds since the Unix epoch.

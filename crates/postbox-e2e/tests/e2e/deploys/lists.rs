@@ -14,6 +14,7 @@ use sqlx::{Connection, MySqlConnection, raw_sql};
 on_all_servers! {
     add_only_adds
     the_hint_removes_a_dropped_handlers_type
+    the_hint_works_after_an_older_relay_has_unlisted_the_type
     a_migration_replaces_the_list
     a_worker_in_sql_gets_only_the_latest_list
     a_topic_that_leaves_the_file_stays_until_the_hint_is_followed
@@ -68,9 +69,37 @@ fn the_hint_removes_a_dropped_handlers_type(server: Server) {
     // The removal was a mistake. The stored event can be retried, and the ignored one is still in the outbox.
     let _restored = mail(&["placed", "paid"]).start(&site);
     site.folder.run(&["consumers", "remove", "mail", "--type", "paid", "--yes"]).failed_with(1, &["still declares"]);
-    site.postbox("events retry --consumer mail --state discarded --yes");
+
+    // This hint has quotes, so it needs a shell.
+    let report = site.postbox("check");
+    let (_, hint) = report.split_once("has discarded 1 events").unwrap().1.split_once("`postbox ").unwrap();
+    let retried = site.folder.shell(&format!("postbox {} --yes", hint.split('`').next().unwrap()));
+    assert_eq!(retried.code, Some(0), "{retried:?}");
+    assert!(!site.postbox("check").contains("has discarded"));
+
     follow_hint(&site.folder, "has ignored");
     site.wait_for_effects("placed placed paid paid");
+}
+
+fn the_hint_works_after_an_older_relay_has_unlisted_the_type(server: Server) {
+    let (site, relay) = site_with_relay(server);
+    mail(&["placed", "paid"]).run_once(&site);
+    let worker = mail(&["placed"]).start(&site);
+    site.deliver("paid placed");
+    site.let_events_step_aside();
+    site.wait_for_effects("placed");
+    relay.stop();
+    drop(worker);
+
+    // A relay of release 0.5.0 does this if no running process declares the type.
+    site.sql(
+        r#"UPDATE postbox.queue_declaration SET lapsed_us = 1 WHERE options LIKE '%paid%';
+           UPDATE postbox.queue_consumer SET event_types = '["placed"]', revision = revision + 1"#,
+    );
+    assert_eq!(listed(&site, "event_types"), json!(["placed"]));
+
+    assert!(site.postbox("consumers remove mail --type paid --dry-run").contains("1 stored events"));
+    follow_hint(&site.folder, "stepped aside");
 }
 
 fn a_migration_replaces_the_list(server: Server) {

@@ -177,7 +177,7 @@ pub(super) async fn remove(service: &Service, Remove { name, selected, change }:
 
     let removed = selected.lists();
     if removed != Lists::default() {
-        let kept = membership.without(&name, &removed)?;
+        let kept = membership.without(&name, &removed).await?;
         return set_lists(membership, &name, &kept, &change).await;
     }
 
