@@ -4,6 +4,7 @@
 mod disk;
 mod upgrade;
 mod version;
+mod wraparound;
 
 pub use disk::FILL_DISK;
 pub use version::PgVersion;
@@ -83,6 +84,7 @@ pub struct PgOptions {
 pub struct Postgres {
     server: Supervisor,
     port: u16,
+    version: PgVersion,
 }
 
 impl Postgres {
@@ -106,16 +108,31 @@ impl Postgres {
         chown_to_server_user(server.folder())?;
 
         server.start(|| is_ready(port))?;
-        Ok(Postgres { server, port })
+        Ok(Postgres { server, port, version })
     }
 
-    /// Starts a streaming-replication standby of this server (the installed version only). It listens on `port`, for example
-    /// the port of a stopped server, or on a free port if `None`.
+    /// Starts a server with a system identifier of its own. All others share that of their version's template.
+    ///
+    /// # Errors
+    /// As [`Postgres::start`].
+    pub fn start_new_cluster(version: PgVersion) -> Result<Postgres> {
+        let port = free_port()?;
+        let mut server = Postgres::prepare(version, port, &PgOptions::default())?;
+
+        chown_to_server_user(server.folder())?;
+        version.initdb(&server.folder().join("data"))?;
+
+        server.start(|| is_ready(port))?;
+        Ok(Postgres { server, port, version })
+    }
+
+    /// Starts a streaming-replication standby of this server, whose version must have client programs. It listens on
+    /// `port`, for example the port of a stopped server, or on a free port if `None`.
     ///
     /// # Errors
     /// As [`Postgres::start`].
     pub fn standby(&self, port: Option<u16>) -> Result<Postgres> {
-        let version = PgVersion::installed();
+        let version = self.version;
         let port = port.map_or_else(free_port, Ok)?;
         let mut server = Postgres::prepare(version, port, &PgOptions::default())?;
 
@@ -130,7 +147,7 @@ impl Postgres {
         cache::run(&mut copy, "install PostgreSQL's client programs")?;
 
         server.start(|| is_ready(port))?;
-        Ok(Postgres { server, port })
+        Ok(Postgres { server, port, version })
     }
 
     /// Like [`Postgres::standby`], for versions that have no `pg_basebackup`. This server restarts, because its files are
@@ -138,27 +155,47 @@ impl Postgres {
     ///
     /// # Errors
     /// As [`Postgres::start`].
-    pub fn standby_from_copy(&mut self, version: PgVersion, options: &PgOptions) -> Result<Postgres> {
-        let port = free_port()?;
+    pub fn standby_from_copy(&mut self, options: &PgOptions) -> Result<Postgres> {
         let mut options = options.clone();
         let primary = format!("host=127.0.0.1 port={} user=postgres dbname=postgres", self.port);
         options.extra.push(("primary_conninfo".into(), primary));
-        let mut server = Postgres::prepare(version, port, &options)?;
 
-        let data = server.folder().join("data");
-        // SIGINT requests PostgreSQL's fast shutdown, which does not wait for clients to disconnect.
-        self.server.end("INT")?;
-        cache::run(Command::new("cp").arg("-a").arg(self.folder().join("data")).arg(&data), "check for a full disk")?;
-        self.restart()?;
+        let mut standby = self.copy_files(&options)?;
+        let data = standby.folder().join("data");
 
         // `pg_basebackup` leaves out the primary's replication slots too.
         std::fs::remove_dir_all(data.join("pg_replslot"))?;
         std::fs::create_dir(data.join("pg_replslot"))?;
         std::fs::write(data.join("standby.signal"), "")?;
-        chown_to_server_user(server.folder())?;
+        chown_to_server_user(standby.folder())?;
 
-        server.start(|| is_ready(port))?;
-        Ok(Postgres { server, port })
+        standby.restart()?;
+        Ok(standby)
+    }
+
+    /// Starts an independent server on a copy of this one's files, as a provider's clone does. This server restarts.
+    ///
+    /// # Errors
+    /// As [`Postgres::start`].
+    pub fn clone_disk(&mut self) -> Result<Postgres> {
+        let mut clone = self.copy_files(&PgOptions::default())?;
+        clone.restart()?;
+        Ok(clone)
+    }
+
+    /// Returns a server that is not started yet, with a copy of this one's files.
+    fn copy_files(&mut self, options: &PgOptions) -> Result<Postgres> {
+        let port = free_port()?;
+        let server = Postgres::prepare(self.version, port, options)?;
+        let data = server.folder().join("data");
+
+        // SIGINT requests PostgreSQL's fast shutdown, which does not wait for clients to disconnect.
+        self.server.end("INT")?;
+        cache::run(Command::new("cp").arg("-a").arg(self.folder().join("data")).arg(data), "check for a full disk")?;
+        self.restart()?;
+
+        chown_to_server_user(server.folder())?;
+        Ok(Postgres { server, port, version: self.version })
     }
 
     fn prepare(version: PgVersion, port: u16, options: &PgOptions) -> Result<Supervisor> {
@@ -189,6 +226,10 @@ impl Postgres {
 
     pub fn host(&self) -> &'static str {
         "127.0.0.1"
+    }
+
+    pub fn version(&self) -> PgVersion {
+        self.version
     }
 
     pub fn port(&self) -> u16 {

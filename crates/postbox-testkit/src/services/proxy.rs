@@ -46,12 +46,12 @@ pub struct TcpProxy {
 }
 
 struct Shared {
-    upstream: u16,
     state: Mutex<State>,
     changed: Condvar,
 }
 
 struct State {
+    upstream: u16,
     mode: Mode,
     listening: bool,
     stopped: bool,
@@ -88,6 +88,7 @@ impl TcpProxy {
     pub(super) fn start_on(port: u16, upstream: u16) -> Result<TcpProxy> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).context("cannot bind the reserved proxy port")?;
         let state = State {
+            upstream,
             mode: Mode::Pass,
             listening: true,
             stopped: false,
@@ -98,7 +99,7 @@ impl TcpProxy {
             hung_up_to: 0,
             requested: false,
         };
-        let shared = Arc::new(Shared { upstream, state: Mutex::new(state), changed: Condvar::new() });
+        let shared = Arc::new(Shared { state: Mutex::new(state), changed: Condvar::new() });
 
         let for_listener = shared.clone();
         let listener = Some(thread::spawn(move || for_listener.listen(listener, port)));
@@ -147,6 +148,11 @@ impl TcpProxy {
         let should_listen = mode != Mode::Refuse;
         let state = self.shared.lock();
         drop(self.shared.changed.wait_while(state, |s| s.listening != should_listen && !s.stopped));
+    }
+
+    /// Leads new connections to another port, as when a server takes over an address.
+    pub fn redirect(&self, upstream: u16) {
+        self.shared.lock().upstream = upstream;
     }
 
     /// Makes the current connections half-open: they stay connected but never forward data again.
@@ -230,7 +236,8 @@ impl Shared {
 
     /// Connects a client to the upstream server. Closes the client's connection if the server is down.
     fn connect(self: Arc<Self>, client: TcpStream, number: usize) {
-        let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, self.upstream)) else { return };
+        let upstream = self.lock().upstream;
+        let Ok(server) = TcpStream::connect((Ipv4Addr::LOCALHOST, upstream)) else { return };
         let Ok(to_client) = client.try_clone() else { return };
         let Ok(from_server) = server.try_clone() else { return };
         let Ok(client_to_close) = client.try_clone() else { return };

@@ -39,7 +39,7 @@ fn full_tier_a_failover_slot_survives_a_promotion() {
         site.sql("SELECT pg_create_physical_replication_slot('standby', true)");
         let settings =
             format!("{WAL_LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on");
-        let standby = site.postgres_mut().standby_from_copy(version, &options(&settings)).unwrap();
+        let standby = site.postgres_mut().standby_from_copy(&options(&settings)).unwrap();
         let site = with_both_hosts(site, &standby);
 
         site.install("", "routes = [{ aggregate_type = 'order', topic = 'orders' }]");

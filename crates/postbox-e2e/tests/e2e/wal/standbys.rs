@@ -22,7 +22,7 @@ fn full_tier_a_stopped_standby_only_delays_the_stream() {
     site.sql("SELECT pg_create_physical_replication_slot('standby', true)");
     let settings =
         options(&format!("{WAL_LIMIT} primary_slot_name=standby hot_standby_feedback=on sync_replication_slots=on"));
-    let mut standby = site.postgres_mut().standby_from_copy(PgVersion::V17, &settings).unwrap();
+    let mut standby = site.postgres_mut().standby_from_copy(&settings).unwrap();
 
     // Creates the outbox and postbox's tables, with no further keys for the source or the stream.
     site.install("", "");

@@ -45,7 +45,7 @@ impl Postgres {
         let name = format!("PostgreSQL on a disk of {megabytes} MB");
         let mut server = Supervisor::new(ServerSpec { name, command: words, folder, env: Vec::new() })?;
         server.start(|| is_ready(port))?;
-        Ok(Postgres { server, port })
+        Ok(Postgres { server, port, version })
     }
 
     /// Frees the space that [`FILL_DISK`] used.

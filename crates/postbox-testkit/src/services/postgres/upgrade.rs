@@ -1,6 +1,6 @@
 //! Runs `pg_upgrade` on a test server, for tests of an outbox after a cluster upgrade.
 
-use super::{PgVersion, Postgres, as_ordinary_user, chown_to_server_user};
+use super::{Postgres, as_ordinary_user, chown_to_server_user};
 use crate::services::{cache, free_port};
 use anyhow::{Context, Result, ensure};
 use std::fs::{create_dir, remove_dir_all, rename};
@@ -8,7 +8,7 @@ use std::process::Command;
 
 impl Postgres {
     /// Stops the server, migrates it to a new cluster with `pg_upgrade`, and starts that cluster on the same port. Both
-    /// clusters have the installed version: `pg_upgrade` performs the same steps as between versions.
+    /// clusters have the same version: `pg_upgrade` performs the same steps as between versions.
     ///
     /// # Errors
     /// Returns the output of `pg_upgrade` if it fails.
@@ -18,7 +18,7 @@ impl Postgres {
         ensure!(code == 0, "PostgreSQL did not shut down cleanly:\n{}", self.server.log_tail());
 
         let folder = self.folder().to_owned();
-        let version = PgVersion::installed();
+        let version = self.version;
         let bin = version.programs()?;
         let path = |name: &str| folder.join(name);
 

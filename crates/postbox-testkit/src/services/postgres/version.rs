@@ -34,7 +34,8 @@ impl PgVersion {
     pub const SUPPORTED: [PgVersion; 5] =
         [PgVersion::V14, PgVersion::V15, PgVersion::V16, PgVersion::V17, PgVersion::V18];
 
-    /// The version that is installed on this machine, which most tests use. Only it has client programs such as `psql`.
+    /// The version that is installed on this machine, which most tests use. Only it and 18 have client programs such as
+    /// `psql`.
     ///
     /// # Panics
     /// If no supported version is installed.
@@ -74,7 +75,7 @@ impl PgVersion {
             PgVersion::V15 => download("15.18.0"),
             PgVersion::V16 => download("16.14.0"),
             PgVersion::V17 => download("17.10.0"),
-            PgVersion::V18 => download("18.6.0"),
+            PgVersion::V18 => cache::conda("postgresql=18.6"),
         }
     }
 }
