@@ -106,7 +106,7 @@ enum Command {
     Reconcile(Scoped<reconcile::Args>),
     /// Change a stream's number of shards (PostgreSQL)
     Reshard(Scoped<reshard::Args>),
-    /// Resume an outbox after a restore, copy or cluster upgrade
+    /// Resume an outbox after a restore, copy or blue/green switch
     Rebase(Scoped<rebase::Args>),
     /// Delete the events that a copy of a database has inherited, to use it for staging
     ResetCopy(Scoped<reset_copy::Args>),

@@ -4041,7 +4041,8 @@ ELSE
 EXECUTE $step$
 -- compatible-from: 1
 -- A worker gets only the types that it has declared. An event without a handler waits, steps aside and returns, and
--- only set_consumer() removes a type. The reply to a heartbeat has the consumer's warnings.
+-- only set_consumer() removes a type. The reply to a heartbeat has the consumer's warnings. Workers go on
+-- after pg_upgrade, and keep waiting in a copy whose transaction counter has caught up.
 
 -- Workers read this table before they write to any other, so it is locked first.
 ALTER TABLE "postbox".queue_worker
@@ -4062,6 +4063,44 @@ CREATE TABLE "postbox".queue_unhandled (
   return_from uuid,                               -- the lane at which queue_return() continues
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
+
+CREATE OR REPLACE FUNCTION "postbox".queue_is_copy()
+RETURNS boolean
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  newest record;
+BEGIN
+  IF to_regclass($name$"postbox".cursor$name$) IS NULL THEN
+    RETURN false;
+  END IF;
+
+  -- PostgreSQL records in `xmin` which transaction has stored a row, with the lower 32 bits of its id. That is `xid` in the
+  -- original row, even after pg_upgrade. It is an earlier one in a copy whose transaction counter was behind.
+  SELECT c.system_id,
+    c.xmin = c.xid::xid AS is_original,
+    c.database <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AS is_foreign,
+    (c.xmin::text::bigint - c.xid::text::bigint) & 2147483648 <> 0
+      OR pg_snapshot_xmax(c.since) > pg_snapshot_xmax(pg_current_snapshot()) AS is_ahead
+  INTO newest
+  FROM "postbox".cursor c
+  ORDER BY c.seq DESC
+  LIMIT 1;
+
+  IF newest.is_foreign OR newest.is_ahead THEN
+    RETURN true;
+  ELSIF NOT FOUND OR newest.is_original OR newest.system_id = 0 THEN
+    RETURN false;
+  END IF;
+
+  RETURN newest.system_id <> (pg_control_system()).system_identifier;
+EXCEPTION
+  -- A relay also accepts a cluster that it may not identify. A table without these columns is not postbox's.
+  WHEN insufficient_privilege OR undefined_column THEN
+    RETURN false;
+END $body$;
 
 CREATE FUNCTION "postbox".queue_parse_options(options text)
 RETURNS jsonb
@@ -5550,7 +5589,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, 'd8e3fd90539314fc', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '77cb0aff292c3069', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

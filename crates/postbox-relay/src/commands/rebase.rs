@@ -1,6 +1,6 @@
 //! `postbox rebase`: resumes an outbox whose cursor relays no longer trust.
 //!
-//! The cursor is the relays' saved position in the outbox. After a restore, copy or upgrade of the database it may be
+//! The cursor is the relays' saved position in the outbox. After a restore or a copy of the database it may be
 //! wrong, so relays and workers wait until a rebase resets it. Held events are those that the relay has put aside, such
 //! as failed ones.
 

@@ -9,7 +9,7 @@ use crate::{console, escape, identity};
 use postbox_sources::internal::copies::Inherited;
 
 const WARNING: &str = "These events will never be delivered from this database, and this cannot be undone. If the \
-     database replaces the original, as after a restore or an upgrade, run `postbox rebase` instead.";
+     database replaces the original, as after a restore, run `postbox rebase` instead.";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\

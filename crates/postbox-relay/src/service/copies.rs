@@ -97,8 +97,8 @@ fn require_copy(inherited: &Inherited, request: &ResetRequest) -> Result<(), Err
     if !inherited.is_proven_copy && !request.allows_unverified {
         return Err(Error::refused(
             format!("nothing shows that database {name} is a copy, so it may be the original"),
-            "check source.url; postbox recognizes only a dump or clone of an outbox on PostgreSQL before its rebase, \
-             so add --unverified if you are sure that this is another kind of copy",
+            "check source.url; postbox recognizes only a dump or a logical copy of an outbox on PostgreSQL before \
+             its rebase, so add --unverified if you are sure that this is another kind of copy",
         ));
     }
     Ok(())

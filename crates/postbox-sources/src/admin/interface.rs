@@ -296,7 +296,7 @@ pub trait Admin: Send + Sync {
         Err(unsupported("repair", self.name()))
     }
 
-    /// Resumes an outbox after a restore, copy or cluster upgrade. Returns the number of pending events, or `None` if
+    /// Resumes an outbox after a restore, copy or blue/green switch. Returns the number of pending events, or `None` if
     /// no rebase was needed. Needs the privileges of the tables' owner.
     /// These invalidate the transaction ids on which PostgreSQL's cursors rely.
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {

@@ -1,12 +1,11 @@
-//! Moves an outbox to another server, with pg_upgrade or logical replication. Relays refuse the moved outbox until
-//! `postbox rebase` has run, because their cursors rely on the old server's transaction ids. After the rebase, no event is
-//! lost, duplicated or reordered.
+//! Moves an outbox to another server. pg_upgrade keeps the transaction ids on which the cursors rely, so relays go on.
+//! After logical replication, they refuse the outbox until `postbox rebase` has run. Either way, no event is lost,
+//! duplicated or reordered.
 //!
 //! Held events are those that cannot be published yet: here, the dead (permanently failed), waiting and delayed ones.
 //! `Writer` keeps publishing in the background. `refused` asserts that a relay exits with 1 and prints the given words.
-//! `not_ready` waits until `/readyz` has the given reason and words, and the log, `status`, `check` and the dashboard agree.
 
-use crate::monitoring::{not_ready, ready};
+use crate::monitoring::ready;
 use crate::support::harness::{Folder, refused, until};
 use crate::support::writer::Writer;
 use postbox_testkit::services::{PgVersion, Postgres};
@@ -99,35 +98,27 @@ fn an_outbox_goes_through_pg_upgrade_full_tier() {
     let events = Events::create(&server, &folder, database);
 
     server.upgrade().unwrap();
-    refused(&folder, &["pg_upgrade", "postbox rebase"]);
-    let check = folder.run(&["check"]);
-    // Exit code 3 means that the command ran and found a problem.
-    assert!(check.code == Some(3) && check.stdout.contains("postbox rebase"), "{check:?}");
-
-    let moved = events.pending.len();
-    // The rebase succeeds. `failed_with` only asserts the exit code and the words on stderr.
-    folder.run(&["rebase", "--yes"]).failed_with(0, &[&format!("{moved} events were pending")]);
     folder.ok(&["check"]);
+
+    // A script that was written for an earlier release still runs this command, after which that release works too.
+    // `failed_with` only asserts the exit code and the words on stderr.
+    folder.run(&["rebase", "--yes"]).failed_with(0, &["needs no rebase"]);
+    let names_this_cluster = "SELECT system_id = (pg_control_system()).system_identifier
+        FROM postbox.cursor
+        ORDER BY seq DESC
+        LIMIT 1";
+    assert_eq!(server.execute(database, names_this_cluster).unwrap(), [[Some("t".to_owned())]]);
     events.assert_delivery_resumes(&folder);
 
-    // This time the relay keeps running during the upgrade, and the application writes before the rebase.
+    // This time the relay keeps running during the upgrade, and the application keeps writing.
     let relay = folder.leading_relay();
-    ready(&relay);
     let writer = Writer::begin(server.port(), database);
     writer.wait_for_commits();
 
     server.upgrade().unwrap();
     writer.wait_for_commits();
-    not_ready(
-        &relay,
-        "database",
-        &["pg_upgrade", "\"mend\":\"if this database replaces the original, run `postbox rebase`"],
-    );
-
-    folder.ok(&["rebase", "--yes"]);
-    ready(&relay);
-    writer.wait_for_commits();
     writer.assert_all_delivered(&[&relay.stdout]);
+    ready(&relay);
     relay.stop();
 }
 

@@ -4,7 +4,7 @@
 //! six partitions after each period, a quarter of the retention: four are kept, one is written and one is emptied.
 //!
 //! A generation is one such ring, and generation `g` has the bins `6 * g` to `6 * g + 5`. A new outbox has generation
-//! 0. Only `postbox rebase` starts another, after a restore, copy or upgrade has invalidated the stored transaction
+//! 0. Only `postbox rebase` starts another, after a restore or a copy has invalidated the stored transaction
 //! ids. One more partition, `outbox_kept` (bin -1), has the events that were still held when their partition was
 //! emptied.
 

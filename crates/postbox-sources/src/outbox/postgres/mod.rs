@@ -33,7 +33,7 @@ pub mod events {
     pub use super::admin::standalone::{list, records, show};
 }
 
-/// Resumes an outbox after a restore, copy or cluster upgrade.
+/// Resumes an outbox after a restore, copy or blue/green switch.
 pub mod rebase {
     pub use super::admin::rebase::rebase;
 }

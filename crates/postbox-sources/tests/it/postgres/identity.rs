@@ -1,13 +1,13 @@
 //! A cursor holds transaction ids, so it is valid only in the cluster and database that wrote it.
 //!
-//! After a copy, restore or upgrade, the relay must refuse to start, with the reason and a hint. `postbox rebase` must
-//! then repair the cursor without losing or repeating an event.
+//! After a logical copy or a restored dump, the relay must refuse to start, with the reason and a hint. `postbox rebase`
+//! must then repair the cursor without losing or repeating an event. Maintenance of the original needs no rebase.
 
 use super::{Db, LIMIT, SECOND, WEEK, acquire, client, drain, in_time, on_installed_and_18, published};
 use postbox_engine::{
     Changes, Claimed, DeadPolicy, HeldChange, HeldState, Log, LogSource, Settlement, Source, SourceErrorKind, Verdict,
 };
-use postbox_sources::postgres::{PostgresLog, PostgresOptions, admin, rebase};
+use postbox_sources::postgres::{PostgresLog, PostgresOptions, admin, rebase, reshard};
 use postbox_testkit::services::{PgVersion, Postgres};
 use std::process::Command;
 use std::time::Duration;
@@ -18,7 +18,11 @@ on_installed_and_18! {
     a_standby_is_refused_until_it_is_promoted
     a_cursor_ahead_of_the_server_needs_a_rebase
     rows_of_another_cluster_need_a_rebase
-    an_upgraded_cluster_is_rebased_for_each_stream
+    a_copy_in_another_cluster_is_rebased_for_each_stream
+    a_copy_stays_refused_after_its_counter_has_caught_up
+    a_cursor_stays_valid_through_maintenance
+    a_cursor_stays_valid_through_pg_upgrade
+    a_cursor_stays_valid_through_a_wraparound
     events_written_on_a_copy_are_pending
     a_shard_without_a_cursor_keeps_its_events
     a_rebase_keeps_held_states_despite_clock_skew
@@ -69,7 +73,10 @@ async fn sent(options: PostgresOptions, events: usize) -> Vec<i64> {
 /// A database with ten published events, of type `passed`, and five pending ones. One of the five comes from a
 /// transaction that was open when the cursor last moved.
 async fn partly_published(version: PgVersion) -> Db {
-    let db = Db::new(version).await;
+    publish_partly(Db::new(version).await).await
+}
+
+async fn publish_partly(db: Db) -> Db {
     let late = client(&db.url).await;
     late.batch_execute(
         "BEGIN; INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type) VALUES ('a', '1', 'waiting')",
@@ -171,9 +178,81 @@ async fn rows_of_another_cluster_need_a_rebase(version: PgVersion) {
     assert_delivery_resumes(&db.url).await;
 }
 
-/// pg_upgrade keeps the transaction ids, but changes the system identifier. The stream `audit` is ahead of `main`, and
-/// holds two events for a retry.
-async fn an_upgraded_cluster_is_rebased_for_each_stream(version: PgVersion) {
+/// Replaces the cursor as logical replication does, with that of a server which is 500 transactions ahead.
+async fn a_copy_stays_refused_after_its_counter_has_caught_up(version: PgVersion) {
+    let server = Postgres::start(version).unwrap();
+    let db = publish_partly(Db::on(&server, "postbox").await).await;
+    db.sql(
+        "WITH blue AS (SELECT pg_current_xact_id()::text::bigint + 500 AS xid)
+         UPDATE postbox.cursor
+         SET xid = blue.xid::text::xid8, since = format('%1$s:%1$s:', blue.xid)::pg_snapshot
+         FROM blue",
+    )
+    .await;
+    db.insert(3, 3).await;
+    assert_refused(&db.url, &["ahead", HINT]).await;
+
+    use_transaction_ids(&db, 1000).await;
+    db.sql("VACUUM (FULL, FREEZE) postbox.cursor").await;
+    assert_refused(&db.url, &["ahead", HINT]).await;
+
+    run_rebase(&db.url).await;
+    let written_on_the_copy = [16, 17, 18];
+    assert!(sent(db.options(), 7).await.ends_with(&written_on_the_copy));
+}
+
+async fn use_transaction_ids(db: &Db, count: u32) {
+    db.sql(&format!("DO $$ BEGIN FOR i IN 1..{count} LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$"))
+        .await;
+}
+
+/// The last two store each row again, as `pg_repack` does.
+async fn a_cursor_stays_valid_through_maintenance(version: PgVersion) {
+    let db = partly_published(version).await;
+
+    for statement in [
+        "VACUUM FREEZE postbox.cursor",
+        "VACUUM FULL postbox.cursor",
+        "ALTER TABLE postbox.cursor SET UNLOGGED; ALTER TABLE postbox.cursor SET LOGGED",
+        "UPDATE postbox.cursor SET relay = relay",
+    ] {
+        db.sql(statement).await;
+        assert_eq!(rebase::rebase(&db.url, "postbox", WEEK).await.unwrap(), None, "{statement}");
+    }
+    assert_delivery_resumes(&db.url).await;
+}
+
+/// A reshard copies the cursor's rows, so they are no longer the original ones.
+async fn a_cursor_stays_valid_through_pg_upgrade(version: PgVersion) {
+    let mut server = Postgres::start(version).unwrap();
+    let db = publish_partly(Db::on(&server, "postbox").await).await;
+    let url = db.url.clone();
+    drop(db);
+
+    server.upgrade().unwrap();
+    assert_delivery_resumes(&url).await;
+
+    server.upgrade().unwrap();
+    reshard::reshard(&url, "postbox", "main", 2, |_| ()).await.unwrap();
+    assert_eq!(rebase::rebase(&url, "postbox", WEEK).await.unwrap(), None);
+}
+
+/// `xmin` has only 32 bits. The cursor is written just before they overflow, and is stored again after that.
+async fn a_cursor_stays_valid_through_a_wraparound(version: PgVersion) {
+    let server = Postgres::start_near_wraparound(version).unwrap();
+    let db = publish_partly(Db::on(&server, "postbox").await).await;
+    assert!(db.one::<bool>("SELECT pg_current_xact_id() < '8589934592'").await);
+
+    use_transaction_ids(&db, 2000).await;
+    assert!(db.one::<bool>("SELECT pg_current_xact_id() > '8589934592'").await);
+    assert_eq!(rebase::rebase(&db.url, "postbox", WEEK).await.unwrap(), None);
+
+    db.sql("UPDATE postbox.cursor SET relay = relay").await;
+    assert_delivery_resumes(&db.url).await;
+}
+
+/// The stream `audit` is ahead of `main`, and holds two events for a retry.
+async fn a_copy_in_another_cluster_is_rebased_for_each_stream(version: PgVersion) {
     let db = partly_published(version).await;
     let mut options = db.options();
     options.stream = "audit".into();
@@ -187,7 +266,7 @@ async fn an_upgraded_cluster_is_rebased_for_each_stream(version: PgVersion) {
     audit.release().await.unwrap();
 
     db.sql("UPDATE postbox.cursor SET system_id = 1").await;
-    assert_refused(&db.url, &["cluster 1", "pg_upgrade", HINT]).await;
+    assert_refused(&db.url, &["cluster 1", HINT]).await;
     run_rebase(&db.url).await;
     assert_delivery_resumes(&db.url).await;
 
@@ -200,8 +279,7 @@ async fn an_upgraded_cluster_is_rebased_for_each_stream(version: PgVersion) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restored_dump_is_rebased_while_writers_run() {
     let db = partly_published(PgVersion::installed()).await;
-    let ids = "DO $$ BEGIN FOR i IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
-    db.sql(ids).await;
+    use_transaction_ids(&db, 5000).await;
     let log = db.log();
     acquire(&log).await; // the cursor moves to the greater ids, and past the waiting events
     drain(&log, 5).await;

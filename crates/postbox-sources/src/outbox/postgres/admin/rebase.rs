@@ -1,6 +1,6 @@
-//! `postbox rebase`: resumes an outbox whose cursor cannot be trusted after a restore from a dump, a logical copy, a
-//! cluster upgrade or a point-in-time recovery. Each of these invalidates the stored transaction ids. Pending events
-//! are therefore rewritten with a transaction id of this server, into a new ring of partitions (the next generation).
+//! `postbox rebase`: resumes an outbox whose cursor cannot be trusted after a restore from a dump or a logical copy.
+//! Both invalidate the stored transaction ids. Pending events are therefore rewritten with a transaction id of this
+//! server, into a new ring of partitions (the next generation).
 //! Published events stay where they are and expire one retention period later.
 //!
 //! The command waits for the table lock a few seconds at a time, so that new writers do not queue for long behind an
@@ -31,11 +31,12 @@ pub async fn rebase(url: &str, schema: &str, retention: Duration) -> Result<Opti
     let generation_before: i16 =
         with_timeout(STATEMENT_TIMEOUT, "read the generation", session.query_one(&read_generation, &[])).await?.get(0);
 
-    if let Verdict::Trusted(_) = identity::inspect(&session, schema).await? {
+    if let Verdict::Trusted(identity) = identity::inspect(&session, schema).await? {
+        identity::record_upgrade(&session, schema, identity).await?;
         return Ok(None);
     }
     require_no_subscription(&session, schema).await?;
-    let (identity, _) = current_identity(&session).await?;
+    let identity = current_identity(&session).await?;
 
     let begun = Instant::now();
     let tx = loop {

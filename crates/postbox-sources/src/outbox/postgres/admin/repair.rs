@@ -26,7 +26,7 @@ const DOING: &str = "repair the schema";
 /// transaction back.
 pub(crate) async fn repair(url: &str, schema: &str) -> Result<Vec<String>, SourceError> {
     let session = connect(url, Role::Admin).await?;
-    let (identity, database) = current_identity(&session).await?;
+    let identity = current_identity(&session).await?;
     let mut repair = Repair { session: &session, name: schema, schema: quote(schema), changes: Vec::new() };
 
     repair.begin().await?;
@@ -41,7 +41,7 @@ pub(crate) async fn repair(url: &str, schema: &str) -> Result<Vec<String>, Sourc
         let generation = layout::verify(&session, schema).await?;
 
         // A cursor from another database says nothing about what is pending; `postbox rebase` handles that case.
-        if foreign_cursor(&session, schema, identity, &database).await?.is_none() {
+        if foreign_cursor(&session, schema, identity).await?.is_none() {
             repair.changes.extend(renumber::run(&session, schema, generation).await?);
         }
         if !repair.changes.is_empty() {

@@ -246,7 +246,7 @@ impl Reshard<'_> {
     /// The floor comes from the last cursor row whose own transaction (`xid`) began before the newest row's snapshot.
     async fn split(&self, tx: &Transaction<'_>) -> Result<(), SourceError> {
         const COPIED: &str = "epoch, since, until, last_id, max_id, id_floor, xid, events, relay,
-                              system_id, database, generation, sent_at, at";
+                              database, generation, sent_at, at";
         let schema = self.schema;
 
         // `n` is the new shard, and `$2` the old number of shards. `shards = $2` excludes the new rows.
@@ -273,13 +273,15 @@ impl Reshard<'_> {
         );
 
         for old_row in [floor, newest] {
+            // A copied row is valid only in the cluster that it names, and the old row may be from before `pg_upgrade`.
             let copy_row = format!(
-                "INSERT INTO {schema}.cursor (stream, shard, shards, {COPIED})
-                 SELECT $1, n, $3, {COPIED}
+                "INSERT INTO {schema}.cursor (stream, shard, shards, system_id, {COPIED})
+                 SELECT $1, n, $3, $4::bigint, {COPIED}
                  FROM generate_series(0, $3::smallint - 1) n
                  CROSS JOIN LATERAL ({old_row}) c"
             );
-            let copied = tx.execute(&copy_row, &[&self.stream, &self.before, &self.shards]).await;
+            let copied =
+                tx.execute(&copy_row, &[&self.stream, &self.before, &self.shards, &self.identity.system_id]).await;
             copied.map_err(|e| failed("split the shards", e))?;
         }
         Ok(())

@@ -1,9 +1,17 @@
 //! Checks that the stored cursor belongs to this database. Every settling connection does so before it takes a lease.
 //!
-//! A cursor consists of transaction ids, which are valid only in the cluster and database that wrote it. After a
-//! restore, a copy or a failover that lost transactions, the cursor would skip or resend events. This module only
-//! detects the problem. An operator fixes it with `postbox rebase`, or with `postbox reset-copy` in staging. The SQL
-//! function `queue_is_copy` makes the same comparison for workers.
+//! A cursor consists of transaction ids, so it is valid only where the transaction counter has continued from them.
+//! Anywhere else it would skip or resend events. The newest cursor row shows which is the case, because PostgreSQL
+//! records in `xmin` which transaction has stored the row:
+//!
+//! | `xmin`, compared with the row's own `xid` | Cause | The cursor is valid |
+//! |---|---|---|
+//! | Equal | The original row, also after `pg_upgrade`, a promotion or a restore of the disk | Yes |
+//! | Later | A reshard, an `UPDATE`, a rewritten table, or a logical copy | Only in the cluster that wrote it |
+//! | Earlier | A logical copy whose counter was behind | No |
+//!
+//! Both numbers are stored, so the answer stays when the counter catches up. This module only detects the problem. An
+//! operator fixes it with `postbox rebase`, or with `postbox reset-copy` in staging.
 
 use super::cursor::newest_cursors_sql;
 use crate::admin::copies::COPY_HINT;
@@ -26,16 +34,35 @@ pub(crate) struct Identity {
     pub(crate) generation: i16,
 }
 
-/// The identity in the newest cursor row of any stream, and whether that cursor is ahead of the server.
-struct StoredIdentity {
+/// The facts about the cursor row `c` that decide whether it is valid. The SQL function `queue_is_copy` has the same text.
+///
+/// `xmin` has only the lower 32 bits of a transaction id, so bit 31 of the difference is its sign.
+pub(super) const CURSOR_FACTS: &str = "c.system_id,
+    c.xmin = c.xid::xid AS is_original,
+    c.database <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AS is_foreign,
+    (c.xmin::text::bigint - c.xid::text::bigint) & 2147483648 <> 0
+      OR pg_snapshot_xmax(c.since) > pg_snapshot_xmax(pg_current_snapshot()) AS is_ahead";
+
+/// The [`CURSOR_FACTS`] of the newest cursor row of any stream.
+#[derive(Clone, Copy)]
+struct NewestCursor {
     system_id: i64,
-    database: u32,
-    ahead: bool,
+    /// The row was stored by the transaction that it names.
+    is_original: bool,
+    /// It was written in a database with another oid.
+    is_foreign: bool,
+    /// Its transaction ids are ahead of this server's, or were when the row arrived.
+    is_ahead: bool,
 }
 
-impl StoredIdentity {
-    fn is_of_other_cluster(&self, system_id: i64) -> bool {
+impl NewestCursor {
+    fn names_other_cluster(&self, system_id: i64) -> bool {
         self.system_id != system_id && self.system_id != 0 && system_id != 0
+    }
+
+    /// `pg_upgrade` also changes the cluster's identifier, but it keeps the original rows and the transaction counter.
+    fn is_from_other_cluster(&self, system_id: i64) -> bool {
+        self.names_other_cluster(system_id) && !self.is_original
     }
 }
 
@@ -63,60 +90,84 @@ pub(crate) async fn verify_identity(session: &Session, schema: &str) -> Result<I
 /// `Refused` for a defect that a rebase does not fix.
 pub(crate) async fn inspect(session: &Session, schema: &str) -> Result<Verdict, SourceError> {
     let generation = layout::verify(session, schema).await?;
-    let (identity, datname) = current_identity(session).await?;
+    let identity = current_identity(session).await?;
 
-    if let Some(reason) = foreign_cursor(session, schema, identity, &datname).await? {
-        return Ok(Verdict::NeedsRebase(format!("the cursor of schema {schema} cannot be trusted: {reason}")));
+    if let Some(reason) = foreign_cursor(session, schema, identity).await? {
+        return Ok(Verdict::NeedsRebase(reason));
     }
     inspect_ids(session, schema, Identity { generation, ..identity }).await
 }
 
-/// Why the cursor does not belong to this database, if it does not. `datname` is the database's name, for the message.
+/// Why the cursor does not belong to this database, if it does not.
 pub(crate) async fn foreign_cursor(
     session: &Session,
     schema: &str,
     current: Identity,
-    datname: &str,
 ) -> Result<Option<String>, SourceError> {
-    let stored = stored_identity(session, schema).await?;
-    Ok(stored.and_then(|stored| mismatch_reason(&stored, current.system_id, current.database, datname)))
+    let newest = newest_cursor(session, schema).await?;
+    let reason = newest.and_then(|newest| mismatch_reason(newest, current.system_id));
+
+    Ok(reason.map(|reason| format!("the cursor of schema {schema} cannot be trusted: {reason}")))
 }
 
-/// Whether the cursor was written in another database. One that is only ahead may be the original's, after a failover.
+/// Whether the cursor was written in another database. One that is only ahead may be in the database that has replaced
+/// the original.
 pub(crate) async fn is_copy(url: &str, schema: &str) -> Result<bool, SourceError> {
     let session = connect_admin(url).await?;
-    let (current, _) = current_identity(&session).await?;
+    let current = current_identity(&session).await?;
 
-    let stored = stored_identity(&session, schema).await?;
-    Ok(stored
-        .is_some_and(|stored| stored.is_of_other_cluster(current.system_id) || stored.database != current.database))
+    let newest = newest_cursor(&session, schema).await?;
+    Ok(newest.is_some_and(|newest| newest.is_from_other_cluster(current.system_id) || newest.is_foreign))
 }
 
-async fn stored_identity(session: &Session, schema: &str) -> Result<Option<StoredIdentity>, SourceError> {
+/// Gives a valid cursor the cluster's identifier after `pg_upgrade`, as the next checkpoint would. Until then, a relay
+/// of release 0.5.0 refuses the cursor, and workers wait if their queue is older than version 9.
+pub(crate) async fn record_upgrade(session: &Session, schema: &str, current: Identity) -> Result<(), SourceError> {
+    let newest = newest_cursor(session, schema).await?;
+    if !newest.is_some_and(|newest| newest.names_other_cluster(current.system_id)) {
+        return Ok(());
+    }
+
     let schema = quote(schema);
-    let newest_cursor = format!(
-        "SELECT system_id, database, pg_snapshot_xmax(since) > pg_snapshot_xmax(pg_current_snapshot())
-         FROM {schema}.cursor
-         ORDER BY seq DESC
+    let set_cluster = format!(
+        "UPDATE {schema}.cursor
+         SET system_id = $1
+         WHERE seq = (SELECT max(seq) FROM {schema}.cursor)"
+    );
+
+    let doing = "record the cluster's new identifier";
+    with_timeout(STATEMENT_TIMEOUT, doing, session.execute(&set_cluster, &[&current.system_id])).await.map(drop)
+}
+
+async fn newest_cursor(session: &Session, schema: &str) -> Result<Option<NewestCursor>, SourceError> {
+    let schema = quote(schema);
+    let read_facts = format!(
+        "SELECT {CURSOR_FACTS}
+         FROM {schema}.cursor c
+         ORDER BY c.seq DESC
          LIMIT 1"
     );
 
-    let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_opt(&newest_cursor, &[])).await?;
-    Ok(row.map(|row| StoredIdentity { system_id: row.get(0), database: row.get(1), ahead: row.get(2) }))
+    let row = with_timeout(STATEMENT_TIMEOUT, "read the cursor", session.query_typed_opt(&read_facts, &[])).await?;
+    Ok(row.map(|row| NewestCursor {
+        system_id: row.get("system_id"),
+        is_original: row.get("is_original"),
+        is_foreign: row.get("is_foreign"),
+        is_ahead: row.get("is_ahead"),
+    }))
 }
 
-/// Returns the identity of the connected database, with generation 0, and the database's name.
-pub(crate) async fn current_identity(session: &Session) -> Result<(Identity, String), SourceError> {
-    let this_database = "SELECT oid, datname::text
+/// Returns the identity of the connected database, with generation 0.
+pub(crate) async fn current_identity(session: &Session) -> Result<Identity, SourceError> {
+    let this_database = "SELECT oid
         FROM pg_database
         WHERE datname = current_database()";
 
     let row = with_timeout(STATEMENT_TIMEOUT, "read the database's oid", session.query_one(this_database, &[])).await?;
     let database = row.get(0);
-    let datname = row.get(1);
 
     let system_id = system_id(session).await?;
-    Ok((Identity { system_id, database, generation: 0 }, datname))
+    Ok(Identity { system_id, database, generation: 0 })
 }
 
 /// Reads the cluster's system identifier. Returns 0 if the role may not read it.
@@ -131,26 +182,26 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
 const ALL_WAIT: &str = "nothing is lost while the relays wait, as do the workers of an up-to-date queue in this schema";
 
 /// Explains to the operator why the stored identity is not that of this database, if it is not.
-fn mismatch_reason(stored: &StoredIdentity, system_id: i64, database: u32, datname: &str) -> Option<String> {
-    if stored.is_of_other_cluster(system_id) {
+fn mismatch_reason(newest: NewestCursor, system_id: i64) -> Option<String> {
+    if newest.is_from_other_cluster(system_id) {
         return Some(format!(
-            "its transaction ids belong to cluster {}, but this is cluster {system_id} (after a restored dump, a \
-             logical copy or pg_upgrade); {ALL_WAIT}; hint: {COPY_HINT}",
-            stored.system_id
+            "its transaction ids belong to cluster {}, but this is cluster {system_id} (after a restored dump or a \
+             logical copy); {ALL_WAIT}; hint: {COPY_HINT}",
+            newest.system_id
         ));
     }
 
-    if stored.database != database {
+    if newest.is_foreign {
         return Some(format!(
-            "database {datname} is a copy of another database in this cluster, so pending events would be sent \
-             twice; {ALL_WAIT}; hint: {COPY_HINT}"
+            "this database is a copy of another database, so pending events would be sent twice; {ALL_WAIT}; \
+             hint: {COPY_HINT}"
         ));
     }
 
-    stored.ahead.then(|| {
+    newest.is_ahead.then(|| {
         format!(
-            "it is ahead of the server's transaction ids, because the server was restored to an earlier time or \
-             lost transactions in a failover; {ALL_WAIT}; hint: run `postbox rebase`"
+            "it was copied from a server whose transaction ids were ahead, as in a blue/green switch, so new events \
+             would be skipped; {ALL_WAIT}; hint: run `postbox rebase`"
         )
     })
 }
@@ -204,20 +255,31 @@ async fn inspect_ids(session: &Session, schema: &str, identity: Identity) -> Res
 mod tests {
     use super::*;
 
+    const ORIGINAL: NewestCursor = NewestCursor { system_id: 7, is_original: true, is_foreign: false, is_ahead: false };
+    const REWRITTEN: NewestCursor = NewestCursor { is_original: false, ..ORIGINAL };
+
+    #[test]
+    fn only_a_rewritten_row_needs_its_own_cluster() {
+        assert_eq!(mismatch_reason(ORIGINAL, 8), None);
+        assert_eq!(mismatch_reason(REWRITTEN, 7), None);
+        assert_eq!(mismatch_reason(REWRITTEN, 0), None, "an unknown system identifier is accepted");
+    }
+
     #[test]
     fn each_reason_for_mistrust_names_the_remedy() {
-        let stored = |system_id, database, ahead| StoredIdentity { system_id, database, ahead };
-        assert_eq!(mismatch_reason(&stored(7, 5, false), 7, 5, "shop"), None);
-        assert_eq!(
-            mismatch_reason(&stored(0, 5, false), 7, 5, "shop"),
-            None,
-            "an unknown system identifier is accepted"
-        );
-        for (row, word) in
-            [(stored(8, 5, false), "cluster 8"), (stored(7, 6, false), "copy"), (stored(7, 5, true), "ahead")]
-        {
-            let reason = mismatch_reason(&row, 7, 5, "shop").unwrap();
+        for (newest, word) in [
+            (NewestCursor { system_id: 8, ..REWRITTEN }, "cluster 8"),
+            (NewestCursor { is_foreign: true, ..ORIGINAL }, "copy"),
+            (NewestCursor { is_ahead: true, ..REWRITTEN }, "ahead"),
+        ] {
+            let reason = mismatch_reason(newest, 7).unwrap();
             assert!(reason.contains(word) && reason.contains("postbox rebase"), "{reason}");
         }
+    }
+
+    #[test]
+    fn workers_go_by_the_same_facts() {
+        let (_, files) = postbox::schema::current::POSTGRES.iter().find(|(part, _)| *part == "queue").unwrap();
+        assert!(files.iter().any(|file| file.contains(CURSOR_FACTS)));
     }
 }

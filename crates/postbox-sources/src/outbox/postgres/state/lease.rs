@@ -306,7 +306,7 @@ fn register_stream_sql(schema: &str) -> String {
                FROM {schema}.cursor
                WHERE $3::float8 > 0
                  AND at <= clock_timestamp() - make_interval(secs => $3::float8)
-                 AND system_id = $5 AND database = $6 AND generation = $7
+                 AND generation = $7
                ORDER BY pg_snapshot_xmax(since) DESC, at DESC
                LIMIT 1
              )

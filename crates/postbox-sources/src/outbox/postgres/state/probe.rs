@@ -5,6 +5,7 @@
 //! A new event moves the sequence, and an admin operation or another relay moves a counter.
 
 use super::cursor::EMPTY_SNAPSHOT;
+use super::identity::CURSOR_FACTS;
 use crate::config::SourceConfig;
 use crate::db::sql::{Connection, Dialect};
 use crate::shared::probe::{Probed, StreamSql};
@@ -133,8 +134,8 @@ fn has_unread_sql(schema: &str, stream: &str) -> String {
 
     format!(
         "(SELECT c.until IS NOT NULL
-            OR c.database <> (SELECT oid FROM pg_database WHERE datname = current_database())
-            OR pg_snapshot_xmax(passed.since) > pg_snapshot_xmax(pg_current_snapshot())
+            OR c.is_foreign
+            OR c.is_ahead
             OR EXISTS (SELECT FROM {live_events} AND o.txid >= pg_snapshot_xmax(passed.since))
             OR EXISTS (
               SELECT FROM pg_snapshot_xip(passed.since) running (txid)
@@ -142,8 +143,8 @@ fn has_unread_sql(schema: &str, stream: &str) -> String {
             )
           FROM (SELECT) one
           LEFT JOIN (
-            SELECT since, until, database, generation
-            FROM {schema}.cursor
+            SELECT since, until, generation, {CURSOR_FACTS}
+            FROM {schema}.cursor c
             WHERE stream = {stream} AND shard = 0
             ORDER BY seq DESC
             LIMIT 1
