@@ -116,6 +116,7 @@ pub(super) const PARTS: &[Part] = &[
     Part::new("ageing", &[], &[]),
     Part::new("ordering", &[], &[Harness("commit-order", "bench commit-order --small")]),
     Part::new("cheap", &[], &[]),
+    Part::new("providers", &[], &[]),
     Part::new("pooler", &["pooler"], &[Harness("crash", "crash --pooler --kills 20")]),
     // Libraries.
     Part::new("libraries", &[], &[]),

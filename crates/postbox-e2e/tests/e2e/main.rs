@@ -53,6 +53,8 @@ mod ordering;
 #[cfg(feature = "server-tests")]
 mod pooler;
 #[cfg(feature = "server-tests")]
+mod providers;
+#[cfg(feature = "server-tests")]
 mod registry;
 #[cfg(feature = "server-tests")]
 mod table;
