@@ -1,17 +1,9 @@
 //! Checks that the stored cursor belongs to this database. Every settling connection does so before it takes a lease.
 //!
 //! A cursor consists of transaction ids, so it is valid only where the transaction counter has continued from them.
-//! Anywhere else it would skip or resend events. The newest cursor row shows which is the case, because PostgreSQL
-//! records in `xmin` which transaction has stored the row:
-//!
-//! | `xmin`, compared with the row's own `xid` | Cause | The cursor is valid |
-//! |---|---|---|
-//! | Equal | The original row, also after `pg_upgrade`, a promotion or a restore of the disk | Yes |
-//! | Later | A reshard, an `UPDATE`, a rewritten table, or a logical copy | Only in the cluster that wrote it |
-//! | Earlier | A logical copy whose counter was behind | No |
-//!
-//! Both numbers are stored, so the answer stays when the counter catches up. This module only detects the problem. An
-//! operator fixes it with `postbox rebase`, or with `postbox reset-copy` in staging.
+//! Anywhere else it would skip or resend events. The newest cursor row shows which is the case; see [`CURSOR_FACTS`].
+//! This module only detects the problem. An operator fixes it with `postbox rebase`, or with `postbox reset-copy` in
+//! staging.
 
 use super::cursor::newest_cursors_sql;
 use crate::admin::copies::COPY_HINT;
@@ -36,7 +28,16 @@ pub(crate) struct Identity {
 
 /// The facts about the cursor row `c` that decide whether it is valid. The SQL function `queue_is_copy` has the same text.
 ///
-/// `xmin` has only the lower 32 bits of a transaction id, so bit 31 of the difference is its sign.
+/// PostgreSQL records in `xmin` which transaction has stored the row:
+///
+/// | `xmin`, compared with the row's own `xid` | Cause | The cursor is valid |
+/// |---|---|---|
+/// | Equal | The original row, also after `pg_upgrade`, a promotion or a restore of the disk | Yes |
+/// | Later | A reshard, an `UPDATE`, a rewritten table, or a logical copy | Only in the cluster that wrote it |
+/// | Earlier | A logical copy whose counter was behind | No |
+///
+/// Both numbers are stored, so the answer stays when the counter catches up. `xmin` has only the lower 32 bits of a
+/// transaction id, so bit 31 of the difference is its sign.
 pub(super) const CURSOR_FACTS: &str = "c.system_id,
     c.xmin = c.xid::xid AS is_original,
     c.database <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AS is_foreign,
