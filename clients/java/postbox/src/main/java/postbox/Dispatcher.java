@@ -63,7 +63,7 @@ final class Dispatcher {
             if (worker.failure.get() == null) {
                 worker.started.complete(null);
             }
-            if (outage == null && held.size() >= settings.concurrency()) {
+            if (outage == null && held.size() >= worker.concurrency()) {
                 pauseMax = PAUSE_BUSY;
             }
 
@@ -78,7 +78,7 @@ final class Dispatcher {
     /** Calls the database if there is a reason to, and returns whether that gave any lease. */
     private boolean step(Duration pause) throws SQLException, InterruptedException {
         boolean hasDropped = held.dropOverdue();
-        int wanted = hasDropped ? 0 : Math.min(held.wanted(settings.concurrency()), LEASES_MAX);
+        int wanted = hasDropped ? 0 : Math.min(held.wanted(), LEASES_MAX);
         boolean hasNews = hasDropped || !held.unconfirmedEvents().isEmpty();
         if (wanted == 0 && !hasNews && !sinceCall.hasReached(HEARTBEAT.minus(pause))) {
             return false;
@@ -115,7 +115,7 @@ final class Dispatcher {
 
     /** Listens only on the connection of a free slot, so that a small pool is enough. */
     private boolean shouldListen(Duration pause) {
-        boolean hasRoom = held.size() < settings.concurrency() && worker.pool.size() > 2;
+        boolean hasRoom = held.size() < worker.concurrency() && worker.pool.size() > 2;
         return settings.listens() && !isBehindProxy && hasRoom && pause.compareTo(LISTEN_MIN) >= 0;
     }
 

@@ -10,8 +10,9 @@ import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
- * A consumer's handlers, by event type and schema version. An event without a handler fails and becomes dead, unless
- * the consumer lists its event types, as after {@link Worker.Builder#declare()}. Each method returns a copy.
+ * A consumer's handlers, by event type and schema version. An {@link EventConsumer} ignores the event types without a
+ * handler, and fails an unknown version of a handled type. A {@link Worker} fails both, unless its consumer lists its
+ * event types. Each method returns a copy.
  *
  * <pre>{@code
  * Handlers handlers = Handlers.create().on(OrderPlaced.class, (tx, order, message) -> bill(tx, order));
@@ -109,6 +110,11 @@ public final class Handlers {
         return fallback instanceof External || byKey.values().stream().anyMatch(External.class::isInstance);
     }
 
+    boolean hasAnyWithTransaction() {
+        boolean isFallbackTransactional = fallback != null && !(fallback instanceof External);
+        return isFallbackTransactional || !byKey.values().stream().allMatch(External.class::isInstance);
+    }
+
     boolean needsTransaction(Message message) {
         return !(find(message) instanceof External);
     }
@@ -121,7 +127,8 @@ public final class Handlers {
     void dispatch(Connection tx, Message message) throws Exception {
         MessageHandler handler = find(message);
         if (handler == null) {
-            throw new Unhandled(new Key(message.eventType(), message.schemaVersion()));
+            Key key = new Key(message.eventType(), message.schemaVersion());
+            throw new Unhandled(key, handlesType(key.eventType()) ? Unhandled.VERSION_HINT : Unhandled.TYPE_HINT);
         }
 
         Runnable leaveTrace = Tracing.enter(message.headers());
@@ -179,10 +186,12 @@ public final class Handlers {
     /** No handler takes the event's type and version. */
     static final class Unhandled extends IllegalStateException {
         private static final long serialVersionUID = 1L;
+        private static final String VERSION_HINT = "add one for this version";
+        private static final String TYPE_HINT = "add one, or ignore other types with `postbox.consumer` or the "
+            + "worker's `declare()` (in Spring, `@PostboxConsumer` or `postbox.worker.declare=true`)";
 
-        private Unhandled(Key key) {
-            super("there is no handler for " + key + "; hint: add one, or ignore other types with the worker's "
-                + "`declare()` (in Spring, `postbox.worker.declare=true`), and retry the event if it is dead");
+        private Unhandled(Key key, String hint) {
+            super("there is no handler for " + key + "; hint: " + hint + ", and retry the event if it is dead");
         }
     }
 

@@ -8,6 +8,7 @@ import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
+import java.util.function.IntSupplier;
 
 /** The leases that a worker holds, and how many more it wants. The dispatcher adds them, and the slots run them. */
 final class HeldLeases {
@@ -19,6 +20,8 @@ final class HeldLeases {
     /** Just below the time between heartbeats, so that most of them ask about the long handlers. */
     private static final Duration CHECK_INTERVAL = Duration.ofMillis(800);
 
+    /** How many leases may run now, which can be fewer than the worker has slots. */
+    private final IntSupplier concurrency;
     private final Deque<Waiting> waiting = new ArrayDeque<>();
     /** The leases of the slots. The value is null while a slot waits for a connection. */
     private final Map<String, Stopwatch> running = new HashMap<>();
@@ -36,6 +39,10 @@ final class HeldLeases {
     private boolean isStopping;
     private boolean isClosed;
 
+    HeldLeases(IntSupplier concurrency) {
+        this.concurrency = concurrency;
+    }
+
     synchronized void add(List<Lease> leases) {
         for (Lease lease : leases) {
             waiting.add(new Waiting(lease, Stopwatch.start()));
@@ -45,7 +52,7 @@ final class HeldLeases {
 
     /** Waits for a lease, and marks it as running. Returns null once the worker has ended. */
     synchronized Lease start() throws InterruptedException {
-        while (!isClosed && (waiting.isEmpty() || isStopping && waiting.peek().lease().isGuarded())) {
+        while (!isClosed && !mayStartNext()) {
             wait();
         }
         if (isClosed) {
@@ -98,11 +105,14 @@ final class HeldLeases {
         return waiting.removeIf(one -> one.lease().isGuarded() && (isStopping || one.since().hasReached(WAIT_MAX)));
     }
 
-    synchronized int wanted(int concurrency) {
+    synchronized int wanted() {
         finished.removeIf(since -> since.hasReached(AHEAD_WINDOW));
         int allowance = finished.size();
 
-        return isStopping || waiting.size() > allowance / 2 ? 0 : Math.max(0, concurrency + allowance - size());
+        if (isStopping || waiting.size() > allowance / 2) {
+            return 0;
+        }
+        return Math.max(0, concurrency.getAsInt() + allowance - size());
     }
 
     /** Whether no lease is held or has just ended. An event that a conflict has deferred is due again by then. */
@@ -149,6 +159,13 @@ final class HeldLeases {
     synchronized void close() {
         isClosed = true;
         notifyAll();
+    }
+
+    private boolean mayStartNext() {
+        if (waiting.isEmpty() || running.size() >= concurrency.getAsInt()) {
+            return false;
+        }
+        return !isStopping || !waiting.peek().lease().isGuarded();
     }
 
     /** What one call tells the database. */

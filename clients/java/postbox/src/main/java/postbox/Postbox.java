@@ -78,7 +78,7 @@ public final class Postbox {
 
     /**
      * Returns a copy whose workers, filters and test helpers refuse what they would otherwise only log, such as a write
-     * beside a handler's transaction. The default is false.
+     * beside a handler's transaction. The default is false. An {@link EventConsumer} is always strict.
      */
     public Postbox withStrict(boolean strict) {
         return new Postbox(schema, json, payloadBytesMax, strict);
@@ -191,7 +191,19 @@ public final class Postbox {
         return new Envelope(headers, body, key).message(json);
     }
 
-    /** Prepares a worker for the consumer that the table {@code [receive.NAME]} describes. It does not connect yet. */
+    /**
+     * Prepares a consumer, which is strict even if this instance is not. It does not connect yet.
+     *
+     * @param name identifies the consumer's queue. All processes that use this name divide its events among them.
+     */
+    public EventConsumer consumer(DataSource dataSource, String name, Handlers handlers) {
+        return new EventConsumer(this, dataSource, name, handlers);
+    }
+
+    /**
+     * Prepares a worker for a consumer that is declared elsewhere, as in the table {@code [receive.NAME]}. It does not
+     * connect yet. Otherwise use {@link #consumer}.
+     */
     public Worker.Builder worker(DataSource dataSource, String consumer, Handlers handlers) {
         return new Worker.Builder(this, dataSource, consumer, handlers);
     }

@@ -38,23 +38,65 @@ public final class PostboxTester {
      * @throws Exception whatever the handler throws
      */
     public void handle(Connection tx, Handlers handlers, Object event) throws Exception {
+        Message message = toMessage(event, postbox.json);
+
+        if (handlers.needsTransaction(message)) {
+            lend(tx, postbox.isStrict(), dispatch(handlers, message));
+        } else {
+            handlers.dispatch(null, message);
+        }
+    }
+
+    /**
+     * Like {@link #handle(Connection, Handlers, Object)}, with the consumer's rules. It ignores an event type without a
+     * handler, and refuses a write beside the transaction.
+     *
+     * @throws IllegalStateException if the event's type has a handler, but its version has none
+     * @throws SQLException if the handler ends the transaction, writes beside it, or catches an error that aborts it
+     * @throws Exception whatever the handler throws
+     */
+    public void handle(Connection tx, EventConsumer consumer, Object event) throws Exception {
+        WorkerSettings worker = consumer.builder.settings(true);
+        Handlers handlers = worker.handlers();
+        Message message = toMessage(event, worker.postbox().json).of(worker.consumer());
+        if (!handlers.takes(message.eventType())) {
+            return;
+        }
+
+        if (handlers.needsTransaction(message)) {
+            lend(tx, true, lent -> worker.runHandler(lent, dispatch(handlers, message)));
+        } else {
+            handlers.dispatch(null, message);
+        }
+    }
+
+    /** Writes the payload with this tester's mapper. The argument is the mapper that reads it. */
+    private Message toMessage(Object event, Json reader) throws SQLException {
         OutboxRow row = OutboxRow.of(Event.of(event), postbox.json);
         Event.Fields fields = row.event();
+
         var metadata = new Message.Metadata(row.id().toString(), fields.eventType, fields.aggregateType,
             fields.aggregateId, fields.aggregateSeq, fields.schemaVersion, row.contentType());
-        Message message = new Message(metadata, row.headers(), row.payload(), 0, postbox.json);
+        return new Message(metadata, row.headers(), row.payload(), 0, reader);
+    }
 
-        if (!handlers.needsTransaction(message)) {
-            handlers.dispatch(null, message);
-        } else if (tx.getAutoCommit()) {
+    private static Transactions.Work<Void, Exception> dispatch(Handlers handlers, Message message) {
+        return tx -> {
+            handlers.dispatch(tx, message);
+            return null;
+        };
+    }
+
+    private static void lend(Connection tx, boolean isStrict, Transactions.Work<?, Exception> handler)
+            throws Exception {
+        if (tx.getAutoCommit()) {
             throw new NotInTransactionException();
-        } else if (postbox.isStrict() && isReal(tx)) {
-            lendInSavepoint(tx, true, lent -> {
-                handlers.dispatch(lent, message);
-                return null;
-            });
+        }
+
+        if (isStrict && isReal(tx)) {
+            lendInSavepoint(tx, true, handler);
         } else {
-            handlers.dispatch(GuardedConnection.of(tx), message);
+            handler.run(GuardedConnection.of(tx));
         }
     }
 

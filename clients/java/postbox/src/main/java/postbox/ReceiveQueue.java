@@ -16,18 +16,21 @@ import java.util.Map;
 import java.util.Objects;
 import java.util.Optional;
 import java.util.UUID;
+import java.util.function.IntSupplier;
 
 /** Calls the queue's routines that run outside a handler's transaction. Each connection is in autocommit mode. */
 final class ReceiveQueue {
     private final WorkerSettings settings;
+    private final IntSupplier concurrency;
     private final String workerId = UUID.randomUUID().toString();
     private final String workerName;
     private final OlderQueue older;
     private final ResultCharset charset = new ResultCharset();
     private volatile boolean isRegistered;
 
-    ReceiveQueue(WorkerSettings settings) {
+    ReceiveQueue(WorkerSettings settings, IntSupplier concurrency) {
         this.settings = settings;
+        this.concurrency = concurrency;
         workerName = Objects.requireNonNullElseGet(settings.name(), () -> host() + ":" + ProcessHandle.current().pid());
         older = new OlderQueue(this, settings);
     }
@@ -124,7 +127,7 @@ final class ReceiveQueue {
             Connection connection, String routine, Sql.Reader<?> furtherColumns, HeldLeases.Report report, int wanted,
             String... furtherArguments) throws SQLException {
         List<Object> arguments = new ArrayList<>(List.of(settings.consumer(), workerId, workerName,
-            settings.concurrency(), Json.writeOwn(report.held()), wanted, settings.batch()));
+            concurrency.getAsInt(), Json.writeOwn(report.held()), wanted, settings.batch()));
         arguments.addAll(List.of(furtherArguments));
 
         boolean isPostgres = isPostgres(connection);

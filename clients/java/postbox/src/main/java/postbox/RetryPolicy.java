@@ -5,9 +5,10 @@ import java.util.Map;
 import java.util.TreeMap;
 
 /**
- * How a consumer retries a failed event, for {@link Worker.Builder#declare(RetryPolicy)}. A value that no running
- * worker sets returns to what SQL or a configuration file has set, or else to its default. Each method returns a copy.
- * The database validates the values when the worker starts.
+ * How a consumer retries a failed event, for {@link EventConsumer#retry} and
+ * {@link Worker.Builder#declare(RetryPolicy)}. A value that no running worker sets returns to what SQL or a
+ * configuration file has set, or else to its default. Each method returns a copy. The database validates the values
+ * when the worker starts.
  *
  * <pre>{@code
  * RetryPolicy retry = RetryPolicy.create().withAttemptsMax(5).withBackoff(Duration.ofSeconds(10));
@@ -48,6 +49,13 @@ public final class RetryPolicy {
     /** Returns a copy of the values, by their names in the routine {@code declare_consumer}. */
     Map<String, Object> toOptions() {
         return new TreeMap<>(options);
+    }
+
+    /** Returns a copy in which the other policy's values replace this one's. */
+    RetryPolicy overriddenBy(RetryPolicy other) {
+        Map<String, Object> merged = toOptions();
+        merged.putAll(other.options);
+        return new RetryPolicy(merged);
     }
 
     private RetryPolicy with(String key, Object value) {

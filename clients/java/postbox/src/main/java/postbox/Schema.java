@@ -8,7 +8,29 @@ import java.io.UncheckedIOException;
 
 /** The SQL that installs postbox in the schema {@code postbox}, for migration tools such as Flyway. */
 public final class Schema {
+    private static final String COMMIT_ORDER =
+        "DO $postbox$ BEGIN PERFORM \"postbox\".set_commit_order(true); END $postbox$;\n";
+
     private Schema() {}
+
+    /**
+     * Returns the script that installs the outbox and the queue. On PostgreSQL, it also upgrades them, turns commit
+     * order on, and is safe to run again. Run it inside a transaction there. On MySQL, it needs a client that
+     * understands {@code DELIMITER}.
+     *
+     * @param dialect {@code postgres} or {@code mysql}
+     * @throws IllegalArgumentException for any other dialect, including SQLite, which has no queue
+     */
+    public static String setup(String dialect) {
+        return switch (dialect) {
+            case "postgres" -> String.join("\n", sql(dialect, "outbox"), sql(dialect, "queue"), COMMIT_ORDER);
+            case "mysql" -> String.join("\n", sql(dialect, "outbox"), sql(dialect, "queue"));
+            case "sqlite" -> throw new IllegalArgumentException("there is no setup for SQLite, because it has no "
+                + "queue; hint: install only the outbox, with Schema.sql(\"sqlite\", \"outbox\")");
+            default -> throw new IllegalArgumentException(
+                "there is no setup for the dialect " + dialect + "; hint: use postgres or mysql");
+        };
+    }
 
     /**
      * Returns the script of one part, as {@code postbox migrate PART --print} does. On PostgreSQL and SQLite, run it

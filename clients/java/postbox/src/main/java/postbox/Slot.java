@@ -68,13 +68,14 @@ final class Slot {
             return true;
         }
 
-        // A listening dispatcher gives way at once, which is no reason to warn.
+        // A listening dispatcher gives way at once, which is no reason to warn. Neither is a concurrency that nobody set.
+        boolean mayWarn = !worker.settings.sharesPool();
         Stopwatch waiting = Stopwatch.start();
         while (!worker.pool.awaitTurn(this, TICK)) {
             if (worker.isCancelling || worker.stopping.isDone() && lease.isGuarded()) {
                 return false;
             }
-            if (waiting.hasReached(TICK) && !worker.hasWaitedForPool.getAndSet(true)) {
+            if (mayWarn && waiting.hasReached(TICK) && !worker.hasWaitedForPool.getAndSet(true)) {
                 worker.warn("handlers wait for a connection, because the pool has only " + worker.pool.size()
                     + "; hint: give it one more than the total concurrency of its workers");
             }

@@ -9,13 +9,14 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import postbox.internal.Doubts;
 
 /**
- * Runs the events that a test publishes through its workers' handlers, on the calling thread. It needs only the
+ * Runs the events that a test publishes through its consumers' handlers, on the calling thread. It needs only the
  * privilege {@code SELECT} on the outbox, and keeps its state in memory. Create it before the test publishes.
  *
  * <pre>{@code
- * TestRelay relay = new TestRelay(tx, postbox.worker(dataSource, "billing", handlers));
+ * TestRelay relay = new TestRelay(tx, postbox.consumer(dataSource, "billing", handlers));
  * postbox.publish(tx, new OrderPlaced(42, 10));
  * relay.drain();
  * }</pre>
@@ -41,6 +42,16 @@ public final class TestRelay {
     private final Map<String, Integer> progress = new HashMap<>();
     private Duration clock = Duration.ZERO;
 
+    /** Reads committed events, and runs each handler in a transaction of its consumer or worker. */
+    public TestRelay(Recipient... recipients) throws SQLException {
+        this(null, List.of(recipients));
+    }
+
+    /** Does everything on this connection: inside its transaction if it has one, and otherwise in new ones. */
+    public TestRelay(Connection connection, Recipient... recipients) throws SQLException {
+        this(Objects.requireNonNull(connection), List.of(recipients));
+    }
+
     /** Reads committed events, and runs each handler in a transaction of its worker. */
     public TestRelay(Worker.Builder... workers) throws SQLException {
         this(null, List.of(workers));
@@ -51,13 +62,13 @@ public final class TestRelay {
         this(Objects.requireNonNull(connection), List.of(workers));
     }
 
-    private TestRelay(Connection connection, List<Worker.Builder> builders) throws SQLException {
-        if (builders.isEmpty()) {
+    private TestRelay(Connection connection, List<Recipient> recipients) throws SQLException {
+        if (recipients.isEmpty()) {
             throw new IllegalArgumentException("a test relay needs at least one worker");
         }
 
         this.connection = connection;
-        workers = builders.stream().map(builder -> builder.settings(true)).toList();
+        workers = recipients.stream().map(TestRelay::settingsOf).toList();
         postbox = workers.get(0).postbox();
 
         startId = inTransaction(workers.get(0), tx -> {
@@ -68,7 +79,8 @@ public final class TestRelay {
 
     /**
      * Gives each new event to each worker that has a handler for its type, in order, until the handlers publish no
-     * more. Returns those events, including any that no worker takes.
+     * more. Returns those events, including any that no worker takes. It logs a warning about a type that a worker
+     * skips here, but would fail in production.
      *
      * @throws IllegalStateException after 10,000 events
      * @throws Exception whatever a handler throws. Its writes are undone, and the next call runs it again.
@@ -109,10 +121,25 @@ public final class TestRelay {
             WorkerSettings worker = workers.get(index);
             if (worker.handlers().takes(message.eventType())) {
                 handle(worker, message.of(worker.consumer()));
+            } else if (!worker.declares()) {
+                warnUnhandled(worker, message);
             }
             progress.put(message.eventId(), index + 1);
         }
         return first < workers.size();
+    }
+
+    private static WorkerSettings settingsOf(Recipient recipient) {
+        Worker.Builder builder =
+            recipient instanceof EventConsumer consumer ? consumer.builder : (Worker.Builder) recipient;
+        return builder.settings(true);
+    }
+
+    private static void warnUnhandled(WorkerSettings worker, Message message) {
+        Doubts.warn("the worker of " + worker.consumer() + " has no handler for event type \"" + message.eventType()
+            + "\". The test relay skips the event, but in production it fails and blocks its aggregate, unless the "
+            + "consumer's types are declared elsewhere; hint: use `postbox.consumer` (in Spring, `@PostboxConsumer`), "
+            + "which ignores such types");
     }
 
     private void handle(WorkerSettings worker, Message message) throws Exception {
@@ -160,6 +187,9 @@ public final class TestRelay {
         }
         return connection.getAutoCommit() ? JdbcTransactions.run(connection, work) : work.run(connection);
     }
+
+    /** What a test relay gives events to: an {@link EventConsumer} or a {@link Worker.Builder}. */
+    public sealed interface Recipient permits EventConsumer, Worker.Builder {}
 
     private record Row(long id, Message message, Duration dueAt) {}
 }

@@ -14,10 +14,8 @@ import javax.sql.DataSource;
  * Applies the events in a consumer's receive queue, on PostgreSQL, MySQL or MariaDB. Each event has one effect, in
  * order per aggregate. Run any number of workers, in any number of processes.
  *
- * <pre>{@code
- * Worker worker = postbox.worker(dataSource, "billing", handlers).declare().concurrency(4).start();
- * Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
- * }</pre>
+ * <p>{@link EventConsumer#start} returns a worker. Use {@link Postbox#worker} only for a consumer that is declared
+ * elsewhere.
  *
  * <p>A running worker keeps the JVM alive. It waits out a database outage, and logs through {@link System.Logger}.
  */
@@ -27,11 +25,15 @@ public final class Worker implements AutoCloseable {
     private static final Duration CLEANUP_MAX = Duration.ofSeconds(5);
     private static final Duration FOREVER = Duration.ofNanos(Long.MAX_VALUE);
 
+    /** The only thread of a worker that keeps the JVM alive. */
+    final Thread supervisor;
     private final WorkerState state;
     private final CompletableFuture<Void> ended = new CompletableFuture<>();
 
     private Worker(WorkerSettings settings) {
         state = new WorkerState(settings);
+        supervisor = new Thread(this::run, "postbox-" + settings.consumer());
+        supervisor.setDaemon(false);
     }
 
     /**
@@ -59,13 +61,40 @@ public final class Worker implements AutoCloseable {
         }
     }
 
+    /** Returns after the first attempt to read the queue, or throws the error that has ended the worker. */
+    void awaitStart() throws SQLException {
+        try {
+            CompletableFuture.anyOf(state.started, ended).join();
+        } catch (CompletionException error) {
+            throw Failures.unwrap(error);
+        }
+    }
+
+    /** Returns when the worker has ended, or throws its error. An interrupt shuts the worker down first. */
+    void awaitEnd() throws SQLException, InterruptedException {
+        try {
+            ended.get();
+        } catch (ExecutionException error) {
+            throw Failures.unwrap(error);
+        } finally {
+            close();
+        }
+    }
+
     private void run() {
+        if (state.settings.sharesPool()) {
+            state.pool.addSharer();
+        }
+
         try {
             supervise();
         } catch (Throwable error) {
             state.fail(error);
         }
 
+        if (state.settings.sharesPool()) {
+            state.pool.removeSharer();
+        }
         state.held.close();
         state.threads.shutdownNow();
         state.failureLog.flush();
@@ -97,7 +126,7 @@ public final class Worker implements AutoCloseable {
     }
 
     /** The settings of a worker. {@link Postbox#worker} creates one. */
-    public static final class Builder {
+    public static final class Builder implements TestRelay.Recipient {
         /** The limit of the procedure {@code dispatch}. */
         private static final int BATCH_MAX = 10_000;
 
@@ -109,6 +138,7 @@ public final class Worker implements AutoCloseable {
         private boolean declares;
         private RetryPolicy retry = RetryPolicy.create();
         private int concurrency = 1;
+        private boolean isConcurrencyFromPool;
         private int batch = 1;
         private Duration pollInterval = Duration.ofMillis(500);
         private boolean listen = true;
@@ -150,6 +180,7 @@ public final class Worker implements AutoCloseable {
         public Builder concurrency(int threads) {
             require(threads >= 1, "concurrency is " + threads + ", but must be at least 1");
             concurrency = threads;
+            isConcurrencyFromPool = false;
             return this;
         }
 
@@ -240,11 +271,7 @@ public final class Worker implements AutoCloseable {
          */
         public Worker start() throws SQLException {
             Worker worker = launch(false);
-            try {
-                CompletableFuture.anyOf(worker.state.started, worker.ended).join();
-            } catch (CompletionException error) {
-                throw Failures.unwrap(error);
-            }
+            worker.awaitStart();
             return worker;
         }
 
@@ -255,11 +282,18 @@ public final class Worker implements AutoCloseable {
          * @throws InterruptedException after a graceful shutdown, if the calling thread was interrupted
          */
         public void runUntilEmpty() throws SQLException, InterruptedException {
-            try (Worker worker = launch(true)) {
-                worker.ended.get();
-            } catch (ExecutionException error) {
-                throw Failures.unwrap(error);
-            }
+            launch(true).awaitEnd();
+        }
+
+        /** Runs as many handlers at once as the worker's share of the pool allows, up to the limit. */
+        Builder concurrencyFromPool(int limit) {
+            concurrency = limit;
+            isConcurrencyFromPool = true;
+            return this;
+        }
+
+        RetryPolicy retry() {
+            return retry;
         }
 
         WorkerSettings settings(boolean endsWhenEmpty) {
@@ -267,17 +301,16 @@ public final class Worker implements AutoCloseable {
                 "batch is " + batch + ", but " + consumer + " has a handler without a transaction; hint: set it to 1");
 
             boolean listens = listen && OptionalClasses.PGJDBC && !endsWhenEmpty;
+            boolean sharesPool = isConcurrencyFromPool && handlers.hasAnyWithTransaction();
             return new WorkerSettings(
-                postbox, dataSource, transactions, consumer, handlers, name, concurrency, batch, pollInterval, listens,
-                ownSession, timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, declares, retry);
+                postbox, dataSource, transactions, consumer, handlers, name, concurrency, sharesPool, batch,
+                pollInterval, listens, ownSession, timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty,
+                declares, retry);
         }
 
-        private Worker launch(boolean endsWhenEmpty) {
+        Worker launch(boolean endsWhenEmpty) {
             Worker worker = new Worker(settings(endsWhenEmpty));
-
-            Thread supervisor = new Thread(worker::run, "postbox-" + consumer);
-            supervisor.setDaemon(false);
-            supervisor.start();
+            worker.supervisor.start();
             return worker;
         }
 

@@ -24,7 +24,7 @@ final class WorkerState {
     final Connections connections;
     final PoolShare pool;
     final FailureLog failureLog;
-    final HeldLeases held = new HeldLeases();
+    final HeldLeases held = new HeldLeases(this::concurrency);
     /** Daemon threads, so that a handler which never returns cannot keep the JVM alive. */
     final ExecutorService threads = Executors.newCachedThreadPool(this::newThread);
     /** A permit wakes the dispatcher. */
@@ -42,10 +42,15 @@ final class WorkerState {
 
     WorkerState(WorkerSettings settings) {
         this.settings = settings;
-        queue = new ReceiveQueue(settings);
+        queue = new ReceiveQueue(settings, this::concurrency);
         failureLog = new FailureLog(settings.consumer(), System::nanoTime);
         pool = new PoolShare(settings.dataSource());
         connections = new Connections(settings.dataSource(), settings.statementTimeout(), threads);
+    }
+
+    /** Returns how many handlers may run now. A share changes as the pool's other consumers start and stop. */
+    int concurrency() {
+        return settings.sharesPool() ? Math.min(settings.concurrency(), pool.share()) : settings.concurrency();
     }
 
     /** Runs a part of the worker on its own thread. An exception ends the worker. */

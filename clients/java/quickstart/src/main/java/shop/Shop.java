@@ -7,10 +7,12 @@ import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.transaction.annotation.Transactional;
 import postbox.AggregateId;
 import postbox.EventType;
+import postbox.spring.PostboxConsumer;
 import postbox.spring.PostboxHandler;
 import postbox.spring.PostboxTemplate;
 
 @SpringBootApplication
+@PostboxConsumer("billing")
 public class Shop {
     @EventType(name = "order.placed", aggregate = "order")
     public record OrderPlaced(@AggregateId long id, long total) {}
@@ -24,7 +26,7 @@ public class Shop {
         postbox.publish(new OrderPlaced(id, total));
     }
 
-    @PostboxHandler(consumer = "billing")
+    @PostboxHandler
     public void bill(OrderPlaced order) {
         jdbc.sql("INSERT INTO invoices (order_id, total) VALUES (?, ?)").params(order.id(), order.total()).update();
     }

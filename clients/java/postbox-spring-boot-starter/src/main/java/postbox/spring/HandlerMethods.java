@@ -3,8 +3,10 @@ package postbox.spring;
 import io.micrometer.observation.ObservationRegistry;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
+import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Set;
 import java.util.TreeMap;
 import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
@@ -34,6 +36,8 @@ final class HandlerMethods implements SmartInitializingSingleton {
     private final Environment environment;
     private final Map<String, Handlers> byConsumer = new TreeMap<>();
     private final Map<String, Integer> isolations = new TreeMap<>();
+    /** The names that come from a {@link PostboxConsumer}. The others get a plain worker. */
+    private final Set<String> eventConsumers = new HashSet<>();
     private final SpringTransactions transactions;
     private final TransactionalMethods transactional;
 
@@ -48,9 +52,15 @@ final class HandlerMethods implements SmartInitializingSingleton {
         return byConsumer;
     }
 
+    boolean isEventConsumer(String consumer) {
+        return eventConsumers.contains(consumer);
+    }
+
     /** Returns the transactions at the isolation level that the consumer's handlers ask for. */
     SpringTransactions transactions(String consumer) {
-        return transactions.forWorker(isolations.getOrDefault(consumer, TransactionDefinition.ISOLATION_DEFAULT));
+        int level = isolations.getOrDefault(consumer, TransactionDefinition.ISOLATION_DEFAULT);
+        SpringTransactions own = transactions.forWorker(level);
+        return isEventConsumer(consumer) ? own.strict() : own;
     }
 
     @Override
@@ -61,15 +71,7 @@ final class HandlerMethods implements SmartInitializingSingleton {
             }
             Class<?> type = AutoProxyUtils.determineTargetClass(beans, name);
             if (type != null && AnnotationUtils.isCandidateClass(type, PostboxHandler.class)) {
-                MethodIntrospector.MetadataLookup<PostboxHandler> lookup =
-                    method -> AnnotatedElementUtils.findMergedAnnotation(method, PostboxHandler.class);
-                MethodIntrospector.selectMethods(type, lookup).forEach((method, declared) -> {
-                    try {
-                        register(beans.getBean(name), method, declared);
-                    } catch (IllegalArgumentException error) {
-                        throw new IllegalStateException("invalid handler " + method + ": " + error.getMessage(), error);
-                    }
-                });
+                registerAll(name, type);
             }
         }
 
@@ -81,8 +83,43 @@ final class HandlerMethods implements SmartInitializingSingleton {
         byConsumer.replaceAll((consumer, handlers) -> handlers.use(middleware));
     }
 
-    private void register(Object bean, Method method, PostboxHandler declared) {
-        String consumer = environment.resolveRequiredPlaceholders(declared.consumer());
+    private void registerAll(String beanName, Class<?> type) {
+        MethodIntrospector.MetadataLookup<PostboxHandler> lookup =
+            method -> AnnotatedElementUtils.findMergedAnnotation(method, PostboxHandler.class);
+        Map<Method, PostboxHandler> methods = MethodIntrospector.selectMethods(type, lookup);
+
+        PostboxConsumer ofClass = AnnotatedElementUtils.findMergedAnnotation(type, PostboxConsumer.class);
+        Assert.state(ofClass == null || !methods.isEmpty(),
+            () -> "the @PostboxConsumer " + type.getName() + " has no handler; hint: add @PostboxHandler to a method");
+
+        methods.forEach((method, declared) -> {
+            try {
+                register(resolveConsumer(ofClass, declared), beans.getBean(beanName), method, declared);
+            } catch (IllegalArgumentException error) {
+                throw new IllegalStateException("invalid handler " + method + ": " + error.getMessage(), error);
+            }
+        });
+    }
+
+    /** Returns the name of a handler's consumer, and notes its kind. The class's annotation may be null. */
+    private String resolveConsumer(PostboxConsumer ofClass, PostboxHandler declared) {
+        boolean hasAnnotation = ofClass != null;
+        String written = hasAnnotation ? ofClass.value() : declared.consumer();
+        Assert.isTrue(!written.isEmpty(), "it has no consumer; hint: add @PostboxConsumer(\"NAME\") to its class");
+        Assert.isTrue(!hasAnnotation || declared.consumer().isEmpty(),
+            "its class's @PostboxConsumer already names the consumer; hint: remove `consumer` from the method");
+
+        String consumer = environment.resolveRequiredPlaceholders(written);
+        Assert.isTrue(!byConsumer.containsKey(consumer) || isEventConsumer(consumer) == hasAnnotation,
+            "only some handlers of " + consumer + " are in a @PostboxConsumer; hint: add it to all of their classes");
+
+        if (hasAnnotation) {
+            eventConsumers.add(consumer);
+        }
+        return consumer;
+    }
+
+    private void register(String consumer, Object bean, Method method, PostboxHandler declared) {
         Class<?> type = AopProxyUtils.ultimateTargetClass(bean);
 
         checkSynchronous(type, method);
@@ -144,7 +181,8 @@ final class HandlerMethods implements SmartInitializingSingleton {
             "its @Transactional does not join the worker's transaction; hint: remove the propagation");
 
         if (!transactional.sharesManager(own, type, transactions)) {
-            doubt(method, "its @Transactional uses another manager than the worker, so a retry can repeat its writes; "
+            doubt(consumer, method,
+                "its @Transactional uses another manager than the worker, so a retry can repeat its writes; "
                 + "hint: set `withoutTransaction = true` if they are idempotent, or keep the queue in that manager's "
                 + "database and define a PostboxTemplate bean with that manager");
             return;
@@ -153,14 +191,14 @@ final class HandlerMethods implements SmartInitializingSingleton {
         int level = own.getIsolationLevel();
         boolean isDeclared = level != TransactionDefinition.ISOLATION_DEFAULT;
         if (isDeclared && isolations.computeIfAbsent(consumer, first -> level) != level) {
-            doubt(method,
+            doubt(consumer, method,
                 "another handler of " + consumer + " asks for a different isolation level; hint: use the same one");
             isolations.put(consumer, TransactionDefinition.ISOLATION_DEFAULT);
         }
     }
 
-    private void doubt(Method method, String problem) {
-        Assert.isTrue(!transactions.isStrict(), problem);
+    private void doubt(String consumer, Method method, String problem) {
+        Assert.isTrue(!transactions(consumer).isStrict(), problem);
         Doubts.warn("handler " + method + ": " + problem);
     }
 

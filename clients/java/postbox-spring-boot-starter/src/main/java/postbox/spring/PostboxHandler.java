@@ -7,10 +7,11 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Marks a bean's method as the handler of one event type and schema version. The starter runs a worker per consumer.
+ * Marks a bean's method as the handler of one event type and schema version. The class's {@link PostboxConsumer}
+ * names the consumer.
  *
  * <pre>
- * &#64;PostboxHandler(consumer = "billing")
+ * &#64;PostboxHandler
  * public void bill(OrderPlaced order) {
  *     invoices.save(new Invoice(order.id(), order.total()));
  * }
@@ -26,8 +27,11 @@ import java.lang.annotation.Target;
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)
 public @interface PostboxHandler {
-    /** The consumer's name. It may contain property placeholders. */
-    String consumer();
+    /**
+     * The name of a consumer that is declared elsewhere, for a class without {@link PostboxConsumer}. The starter then
+     * runs a plain {@link postbox.Worker}. The name may contain property placeholders.
+     */
+    String consumer() default "";
 
     /** The event type of a handler that takes any payload. */
     String type() default "";

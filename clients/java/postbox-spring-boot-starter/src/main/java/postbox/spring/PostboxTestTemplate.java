@@ -2,6 +2,7 @@ package postbox.spring;
 
 import java.sql.SQLException;
 import java.util.List;
+import javax.sql.DataSource;
 import postbox.Handlers;
 import postbox.Message;
 import postbox.PostboxTester;
@@ -13,10 +14,12 @@ public final class PostboxTestTemplate {
     private final PostboxTemplate template;
     private final PostboxTester tester;
     private final HandlerMethods methods;
+    private final PostboxWorkers workers;
 
-    PostboxTestTemplate(PostboxTemplate template, HandlerMethods methods) {
+    PostboxTestTemplate(PostboxTemplate template, HandlerMethods methods, PostboxWorkers workers) {
         this.template = template;
         this.methods = methods;
+        this.workers = workers;
         tester = new PostboxTester(template.postbox);
     }
 
@@ -30,7 +33,7 @@ public final class PostboxTestTemplate {
      * works inside the test's transaction if there is one, and otherwise commits.
      */
     public TestRelay relay() throws SQLException {
-        return new TestRelay(methods.byConsumer().keySet().stream().map(this::worker).toArray(Worker.Builder[]::new));
+        return new TestRelay(workers.consumers().stream().map(this::recipient).toArray(TestRelay.Recipient[]::new));
     }
 
     /** Runs the consumer's {@link PostboxHandler} in the current transaction. See {@link PostboxTester#handle}. */
@@ -44,14 +47,26 @@ public final class PostboxTestTemplate {
         });
 
         transactions.join(tx -> {
-            tester.handle(tx, handlers, event);
+            if (methods.isEventConsumer(consumer)) {
+                tester.handle(tx, template.postbox.consumer(transactions.dataSource(), consumer, handlers), event);
+            } else {
+                tester.handle(tx, handlers, event);
+            }
             return null;
         });
     }
 
-    private Worker.Builder worker(String consumer) {
-        SpringTransactions transactions = methods.transactions(consumer);
-        return template.postbox.worker(transactions.dataSource(), consumer, methods.byConsumer().get(consumer))
-            .transactions(new TestTransactions(transactions));
+    private TestRelay.Recipient recipient(String consumer) {
+        SpringTransactions real = methods.transactions(consumer);
+        DataSource pool = real.dataSource();
+        Handlers handlers = methods.byConsumer().get(consumer);
+        TestTransactions transactions = new TestTransactions(real);
+
+        if (methods.isEventConsumer(consumer)) {
+            return template.postbox.consumer(pool, consumer, handlers).transactions(transactions);
+        }
+
+        Worker.Builder worker = template.postbox.worker(pool, consumer, handlers).transactions(transactions);
+        return workers.workersDeclare() ? worker.declare() : worker;
     }
 }

@@ -51,6 +51,10 @@ record SpringTransactions(
         return new SpringTransactions(manager, dataSource, seconds, level, isStrict);
     }
 
+    SpringTransactions strict() {
+        return new SpringTransactions(manager, dataSource, timeoutSeconds, isolation, true);
+    }
+
     @Override
     public <T, E extends Exception> T run(Work<T, E> work) throws SQLException, E {
         var definition = new DefaultTransactionDefinition(TransactionDefinition.PROPAGATION_REQUIRES_NEW);

@@ -34,7 +34,7 @@ final class Workers implements SmartLifecycle {
 
     private void start(String consumer) {
         try {
-            Worker worker = factory.builder(consumer).start();
+            Worker worker = factory.start(consumer);
             workers.add(worker);
             worker.ended().exceptionally(error -> {
                 AvailabilityChangeEvent.publish(context, error, LivenessState.BROKEN);
@@ -43,8 +43,8 @@ final class Workers implements SmartLifecycle {
         } catch (SQLException error) {
             String message = "cannot start consumer " + consumer + ": " + error.getMessage();
             if (STATE_UNKNOWN_CONSUMER.equals(error.getSQLState())) {
-                message += "\nhint: without a configuration file, start the application with "
-                    + "`postbox run --consumer NAME -- COMMAND`";
+                message += "\nhint: name the consumer with @PostboxConsumer on its handlers' class, or start the "
+                    + "application with `postbox run --consumer NAME -- COMMAND`";
             }
             throw new IllegalStateException(message, error);
         }

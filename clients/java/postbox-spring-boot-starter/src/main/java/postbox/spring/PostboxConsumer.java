@@ -1,0 +1,33 @@
+package postbox.spring;
+
+import java.lang.annotation.Documented;
+import java.lang.annotation.ElementType;
+import java.lang.annotation.Retention;
+import java.lang.annotation.RetentionPolicy;
+import java.lang.annotation.Target;
+
+/**
+ * Runs a bean's {@link PostboxHandler} methods as a {@link postbox.EventConsumer}, which needs no property.
+ *
+ * <pre>
+ * &#64;Service
+ * &#64;PostboxConsumer("billing")
+ * class Billing {
+ *     &#64;PostboxHandler
+ *     public void bill(OrderPlaced order) {
+ *         invoices.save(new Invoice(order.id(), order.total()));
+ *     }
+ * }
+ * </pre>
+ *
+ * <p>The class must be a bean. Several classes can name the same consumer. The consumer starts and stops with the
+ * application. The properties {@code postbox.worker.*} override its defaults, but it always declares itself and is
+ * always strict.
+ */
+@Documented
+@Retention(RetentionPolicy.RUNTIME)
+@Target(ElementType.TYPE)
+public @interface PostboxConsumer {
+    /** The consumer's name. It may contain property placeholders. */
+    String value();
+}
