@@ -4,7 +4,7 @@ import { createPostbox, transaction } from "postbox/pg";
 import { z } from "zod";
 
 const pool = new Pool({ connectionString: process.env.DATABASE_URL });
-const postbox = createPostbox(pool, { strict: true });
+const postbox = createPostbox(pool);
 
 const OrderPlaced = defineEvent({
   eventType: "order.placed",
@@ -13,7 +13,7 @@ const OrderPlaced = defineEvent({
   schema: z.object({ id: z.guid(), total: z.int() }),
 });
 
-const worker = postbox.worker("billing", { declare: true }).on(OrderPlaced, async (tx, { data }) => {
+const billing = postbox.consumer("billing").on(OrderPlaced, async (tx, { data }) => {
   console.log("billing order", data.id);
   await tx.query("INSERT INTO invoices VALUES ($1, $2)", [data.id, data.total]);
 });
@@ -27,4 +27,5 @@ await transaction(pool, async (tx) => {
   await postbox.publish(tx, OrderPlaced.create(order));
 });
 
-await worker.run();
+await billing.run();
+await pool.end();

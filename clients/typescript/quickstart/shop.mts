@@ -4,7 +4,7 @@ import { createPostbox } from "postbox/pg";
 import { z } from "zod";
 
 export const pool = new Pool({ connectionString: process.env.DATABASE_URL });
-export const postbox = createPostbox(pool, { strict: true });
+export const postbox = createPostbox(pool);
 export const OrderPlaced = defineEvent({
   eventType: "order.placed",
   aggregateType: "order",

@@ -24,6 +24,7 @@ export type { IdempotencyOptions } from "./http/idempotency.js";
 export type { Postbox, PostboxOptions, PostgresPostbox } from "./postbox.js";
 export type { RetryPolicy } from "./queue/declaration.js";
 export type { InOrder, Position, QueuedEvent } from "./sql/store.js";
+export type { Consumer, ConsumerOptions } from "./worker/consumer.js";
 export type { Middleware } from "./worker/middleware.js";
 export type { WorkerOptions } from "./worker/settings.js";
 export type { Handler, Worker } from "./worker/worker.js";

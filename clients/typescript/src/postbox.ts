@@ -7,7 +7,8 @@ import { Strictness } from "./core/strictness.js";
 import { toJson } from "./core/validate.js";
 import { type Adapter, PostgresStore } from "./sql/postgres.js";
 import { guardOf, inboxKey, type InOrder, type Position, type Store } from "./sql/store.js";
-import type { WorkerOptions } from "./worker/settings.js";
+import { Consumer, type ConsumerOptions } from "./worker/consumer.js";
+import { toSettings, type WorkerOptions } from "./worker/settings.js";
 import { Worker } from "./worker/worker.js";
 
 /** The settings of `createPostbox`. */
@@ -15,8 +16,8 @@ export interface PostboxOptions {
   /** postbox's schema on PostgreSQL, its database on MySQL, or its table prefix on SQLite. The default is `postbox`. */
   schema?: string | undefined;
   /**
-   * Refuses doubtful code in handlers and idempotent routes, such as a write beside the handler's transaction. By
-   * default, such code gets a warning. Set it in new applications.
+   * Refuses doubtful code in idempotent routes and in a worker's handlers, such as a write beside the transaction. By
+   * default, such code gets a warning. A `Consumer` always refuses it.
    */
   strict?: boolean | undefined;
 }
@@ -96,9 +97,19 @@ export class Postbox<Tx> {
     return this.#store.acceptNewer(tx, guardOf(consumer, event));
   }
 
-  /** Creates a worker for the consumer that `[receive.NAME]` describes. Register handlers on it, and call `run`. */
+  /**
+   * Creates a consumer, which needs no option and no configuration. Register handlers on it, and call `run`.
+   *
+   * @example
+   * await postbox.consumer("billing").on(OrderPlaced, bill).run();
+   */
+  consumer(name: string, options: ConsumerOptions = {}): Consumer<Tx> {
+    return new Consumer(this.#store, name, options);
+  }
+
+  /** Creates a worker for a consumer that is declared elsewhere, as in `[receive.NAME]`. Prefer {@link consumer}. */
   worker(consumer: string, options: WorkerOptions = {}): Worker<Tx> {
-    return new Worker(this.#store, consumer, options);
+    return new Worker(this.#store, toSettings(consumer, options, this.#store.strictness));
   }
 }
 

@@ -4,6 +4,7 @@ import { STATEMENT_TIMEOUT_MS } from "./core/deadline.js";
 import { PostboxError } from "./core/errors.js";
 import { abandon } from "./session/session.js";
 import type { OutboxRow, PublishedEvent, Store } from "./sql/store.js";
+import { tryGuarded, tryHandler, warnOfSkippedType } from "./worker/trial.js";
 import type { Worker } from "./worker/worker.js";
 
 /** Ends a drain whose handlers publish in a cycle. */
@@ -16,7 +17,7 @@ interface Progress {
 }
 
 /**
- * Runs the events that a test publishes through the workers' middleware and handlers. The role needs `SELECT` on the
+ * Runs the events that a test publishes through the middleware and handlers of consumers or workers. The role needs `SELECT` on the
  * outbox.
  *
  * @example
@@ -103,23 +104,30 @@ export class TestRelay<Tx> {
   async #deliver({ destination, ...message }: PublishedEvent): Promise<void> {
     for (const [worker, inbox] of this.#inboxes) {
       const attempts = inbox.get(message.eventId) ?? 0;
-      if (attempts === "applied" || !worker.handlers.takesType(message)) continue;
+      if (attempts === "applied") continue;
+
+      if (!worker.handlers.takesType(message)) {
+        warnOfSkippedType(worker, message.eventType);
+        continue;
+      }
 
       const event = { ...message, topic: destination ?? message.aggregateType, attempts };
       inbox.set(event.eventId, attempts + 1);
 
-      if (worker.handlers.needsTransaction(event))
-        await this.#inTransaction(worker.store, (tx) => worker.rehearse(tx, event));
-      else await worker.handlers.run(event, new AbortController());
+      if (worker.handlers.needsTransaction(event)) {
+        await this.#inTransaction(worker.store, (tx) => tryGuarded(worker, tx, event), worker.settings.strictness);
+      } else {
+        await tryHandler(worker, event);
+      }
       inbox.set(event.eventId, "applied");
     }
   }
 
-  async #inTransaction<T>(store: Store<Tx>, work: (tx: Tx) => Promise<T>): Promise<T> {
+  async #inTransaction<T>(store: Store<Tx>, work: (tx: Tx) => Promise<T>, strictness = store.strictness): Promise<T> {
     if (this.#tx !== undefined) return work(this.#tx);
 
     const session = store.protocol.session();
-    session.lifetime.obey(store.strictness);
+    session.lifetime.obey(strictness);
 
     try {
       const result = await work(await session.begin([]));

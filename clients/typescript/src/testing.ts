@@ -6,6 +6,8 @@ import { contentTypeOf, toRow } from "./core/row.js";
 import type { PostgresPostbox } from "./postbox.js";
 import { undoOnFailure } from "./session/rehearsal.js";
 import type { PublishedEvent } from "./sql/store.js";
+import { Consumer } from "./worker/consumer.js";
+import { tryGuarded, tryHandler } from "./worker/trial.js";
 import type { Worker } from "./worker/worker.js";
 
 export { TestRelay } from "./test-relay.js";
@@ -17,10 +19,11 @@ export function published<Tx>(postbox: PostgresPostbox<Tx>, tx: NoInfer<Tx>): Pr
 }
 
 /**
- * Runs the worker's middleware and handler with your `tx`, which may be a mock, as if the event had been received. It
- * throws what the handler throws, and fails if the event has no handler.
+ * Runs the middleware and the handler with your `tx`, which may be a mock, as if the event had been received. It throws
+ * what the handler throws. A `Consumer` ignores a type that it has no handler for, and a worker fails on it.
  *
- * In a real transaction, it undoes a failed handler's writes. With `strict`, it also refuses what a worker refuses.
+ * In a real transaction, it undoes a failed handler's writes. For a `Consumer` or with `strict`, it also refuses what
+ * production refuses.
  */
 export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: OutgoingEvent): Promise<void> {
   const row = await toRow(event);
@@ -38,9 +41,11 @@ export async function handle<Tx>(worker: Worker<Tx>, tx: NoInfer<Tx>, event: Out
     attempts: 0,
   };
 
-  const { store, handlers } = worker;
-  const run = (): Promise<void> => handlers.run(queued, new AbortController(), tx);
+  const { store, handlers, settings } = worker;
+  if (worker instanceof Consumer && !handlers.takesType(queued)) return;
+
+  const run = (): Promise<void> => tryHandler(worker, queued, tx);
   if (!handlers.needsTransaction(queued) || !store.isTransaction(tx)) return run();
 
-  await (store.strictness.isStrict ? worker.rehearse(tx, queued) : undoOnFailure(store.rehearsal(tx), run));
+  await (settings.strictness.isStrict ? tryGuarded(worker, tx, queued) : undoOnFailure(store.rehearsal(tx), run));
 }

@@ -6,9 +6,10 @@ import { after, before } from "node:test";
 import { type Connection, createPool, type RowDataPacket } from "mysql2/promise";
 import { outsideTransaction } from "postbox";
 import { createPostbox, transaction } from "postbox/mysql2";
-import { schemaSql } from "postbox/schema";
+import { setupSql } from "postbox/schema";
 import { handle, TestRelay } from "postbox/testing";
 import { server } from "./servers.mjs";
+import { until } from "./until.mjs";
 
 const { url, test } = server("TEST_MYSQL_URL", "a MySQL or MariaDB server on which you may create databases");
 const schema = `postbox_test_${randomUUID().replaceAll("-", "")}`;
@@ -20,7 +21,7 @@ const placed = { aggregateType: "order", aggregateId: "🛒", eventType: "order.
 
 if (url) {
   // The server finds the end of a routine without the command-line client's delimiters.
-  const script = (schemaSql("mysql", "outbox") + schemaSql("mysql", "queue")).replace(/^DELIMITER .*/gm, "");
+  const script = setupSql("mysql").replace(/^DELIMITER .*/gm, "");
   before(() => admin.query(script.replaceAll(";;", ";").replaceAll("`postbox`", schema)));
   after(() => admin.query(`DROP DATABASE ${schema}`).finally(() => Promise.all([admin.end(), pool.end()])));
 }
@@ -47,9 +48,55 @@ test("a handler gets its event intact, and its connection keeps the character se
   assert.deepEqual(seen, ["🛒", "🎁", 1]);
 });
 
+test("a consumer ignores other types and refuses a write beside its transaction, as its test does", async (t) => {
+  t.mock.method(console, "error", () => undefined);
+  const [first, second] = ["2", "3"].map((digit) => `X'${digit.repeat(32)}'`) as [string, string];
+  await admin.query(`
+    CALL ${schema}.subscribe('invoices');
+
+    INSERT INTO ${schema}.queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
+      aggregate_id, event_type, schema_version, content_type, headers)
+    VALUES
+      ('invoices', ${first}, 1, ${first}, 'new', false, now(), 'order', 'order', '1', 'order.seen', 1, 'text/plain', '{}'),
+      ('invoices', ${first}, 2, ${second}, 'new', false, now(), 'order', 'order', '1', 'order.placed', 1, 'text/plain', '{}');
+
+    INSERT INTO ${schema}.queue_lane (consumer, lane, head, due_at)
+    VALUES ('invoices', ${first}, 1, '2000-01-01')`);
+
+  const errors: unknown[] = [];
+  const options = { retry: { backoffMs: 1 }, onError: (error: unknown) => errors.push(error) };
+  const consumer = createPostbox(pool, { schema }).consumer("invoices", options);
+  const stored = `
+    SELECT attempts_max, concurrency
+    FROM ${schema}.queue_consumer
+    JOIN ${schema}.queue_worker USING (consumer)
+    WHERE consumer = 'invoices'`;
+
+  let policy: unknown;
+  consumer.on("order.placed", 1, async (tx, { attempts }) => {
+    if (attempts === 0) await pool.query(`DELETE FROM ${schema}.outbox`);
+    if (attempts === 1) await tx.commit();
+    policy ??= (await tx.query(stored))[0];
+  });
+
+  await until("the third attempt has run", () => consumer.runUntilEmpty().then(() => policy !== undefined));
+  assert.match(String(errors), /beside the handler's transaction.*must not commit/);
+  assert.deepEqual(policy, [{ attempts_max: 300, concurrency: 8 }]);
+  assert.deepEqual((await admin.query(`SELECT id FROM ${schema}.queue WHERE consumer = 'invoices'`))[0], []);
+
+  await transaction(pool, async (tx) => {
+    const relay = await TestRelay.start([consumer], tx);
+    await postbox.publishAll(tx, [{ ...placed, eventType: "order.seen" }, placed]);
+
+    await assert.rejects(relay.drain(), /beside the handler's transaction/);
+    await assert.rejects(relay.drain(), /must not commit/);
+    await relay.drain();
+  });
+});
+
 test("the test relay follows a handler's delayed event, in a transaction and after commits", async () => {
   const overdue = { ...placed, eventType: "order.overdue", jsonText: '"🎁"', delayMs: 3_600_000 };
-  const worker = postbox.worker("billing").on("order.placed", 1, (tx) => postbox.publish(tx, overdue));
+  const worker = postbox.consumer("billing").on("order.placed", 1, (tx) => postbox.publish(tx, overdue));
 
   async function check(tx?: Connection): Promise<void> {
     const relay = await TestRelay.start([worker], tx);

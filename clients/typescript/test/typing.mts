@@ -5,8 +5,8 @@ import type { DataSource } from "typeorm";
 import type { NodePgDatabase } from "drizzle-orm/node-postgres";
 import type { Knex } from "knex";
 import type { Kysely } from "kysely";
-import type { Pool } from "pg";
-import { defineEvent, type Message } from "postbox";
+import type { ClientBase, Pool } from "pg";
+import { defineEvent, type Message, type Worker } from "postbox";
 import * as drizzle from "postbox/drizzle";
 import * as knex from "postbox/knex";
 import * as kysely from "postbox/kysely";
@@ -34,6 +34,13 @@ export async function events(pool: Pool, message: Message): Promise<void> {
   worker.on(OrderPlaced, (tx, received) => tx.query("SELECT $1", [received.data.total]));
   // @ts-expect-error A handler must return its work, or the transaction would commit before it.
   worker.on(OrderPlaced, (tx) => void tx.query("SELECT"));
+}
+
+export function consumers(pool: Pool): Worker<ClientBase> {
+  const postbox = pg.createPostbox(pool);
+  // @ts-expect-error A consumer always declares itself.
+  postbox.consumer("billing", { declare: false });
+  return postbox.consumer("billing").on(OrderPlaced, (tx, { data }) => tx.query("SELECT $1", [data.note]));
 }
 
 export async function withPg(pool: Pool): Promise<void> {

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { after, test } from "node:test";
 import { eq, TransactionRollbackError } from "drizzle-orm";
 import { published, TestRelay } from "postbox/testing";
-import { worker } from "./billing.js";
+import { billing } from "./billing.js";
 import { db, postbox } from "./db.js";
 import { OrderPlaced, placeOrder } from "./orders.js";
 import { invoices } from "./schema.js";
@@ -30,7 +30,7 @@ test("placing an order publishes an event", () =>
 
 test("a placed order is billed", () =>
   rolledBack(async (tx) => {
-    const relay = await TestRelay.start([worker], tx);
+    const relay = await TestRelay.start([billing], tx);
     const id = await placeOrder(tx, "ann", 10);
     await relay.drain();
     assert.deepEqual(await tx.select().from(invoices).where(eq(invoices.orderId, id)), [{ orderId: id, total: 10 }]);

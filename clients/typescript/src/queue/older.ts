@@ -75,8 +75,8 @@ export class OlderQueue {
   }
 
   /** The first version cannot return a lease, so nothing is taken ahead. */
-  async #take({ held, max, untilEmpty }: Report): Promise<Reply> {
-    const { consumer, batch, concurrency } = this.#settings;
+  async #take({ concurrency, held, max, untilEmpty }: Report): Promise<Reply> {
+    const { consumer, batch } = this.#settings;
     const hasFreeSlot = max > 0 && Object.keys(held).length < concurrency;
     if (!hasFreeSlot) return { leases: [], lost: [], isDrained: false, leaseMs: 0 };
 

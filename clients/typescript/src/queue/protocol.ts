@@ -18,6 +18,7 @@ export interface Lease {
 
 /** What a worker tells `dispatch_leases`, whose comment explains each value. */
 export interface Report {
+  concurrency: number;
   held: Record<string, number | null>;
   max: number;
   done: string[];

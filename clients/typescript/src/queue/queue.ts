@@ -3,6 +3,7 @@
 import { randomUUID } from "node:crypto";
 import { within } from "../core/deadline.js";
 import { PostboxError } from "../core/errors.js";
+import type { Strictness } from "../core/strictness.js";
 import { isTrue, type Result, type Session } from "../session/session.js";
 import { notInstalled, sqlstate, translate } from "../sql/failure.js";
 import { sql, type Statement } from "../sql/statement.js";
@@ -21,10 +22,9 @@ export type Call = (statement: Statement, mode?: "transaction" | "seizing") => P
 export interface QueueSettings {
   consumer: string;
   name: string;
-  concurrency: number;
   batch: number;
   statementTimeoutMs: number;
-  strict: boolean;
+  strictness: Strictness;
 }
 
 /** The column `status` of `dispatch_leases`. */
@@ -61,8 +61,8 @@ export class Queue<Tx> {
   /** `needsCurrent` refuses an older queue, which cannot complete a lease without a transaction. */
   async dispatch(report: Report, needsCurrent: boolean): Promise<Reply> {
     const { text, integer } = this.#protocol;
-    const { consumer, name, concurrency, batch } = this.#settings;
-    const list = sql`${text(consumer)}, ${text(this.#worker)}, ${text(name)}, ${integer(concurrency)},
+    const { consumer, name, batch } = this.#settings;
+    const list = sql`${text(consumer)}, ${text(this.#worker)}, ${text(name)}, ${integer(report.concurrency)},
       ${text(JSON.stringify(report.held))}, ${integer(report.max)}, ${integer(batch)}`;
 
     const isOlder = performance.now() - (this.#missingAt ?? -Infinity) < MIGRATION_CHECK_MS;
@@ -92,7 +92,7 @@ export class Queue<Tx> {
       with_transaction: report.withTransaction,
       without_transaction: report.withoutTransaction,
       until_empty: report.untilEmpty,
-      strict: this.#settings.strict,
+      strict: this.#settings.strictness.isStrict,
     });
 
     const result = await this.#call(sql`CALL ${schema}.dispatch_leases(${list}, ${text(json)})`);

@@ -9,6 +9,8 @@ export interface Rehearsal<Tx> {
   run(text: string): Promise<unknown>;
   /** The statements between which the database refuses a commit. */
   guard?: { begin(name: string): string; end(name: string): string };
+  /** Runs the checks that the database would otherwise defer until the commit. */
+  checkDeferred?: string;
 }
 
 let rehearsals = 0;
@@ -17,6 +19,7 @@ export async function rehearse<Tx>(
   rehearsal: Rehearsal<Tx>,
   lifetime: Lifetime,
   work: (tx: Tx) => Promise<void>,
+  { checksDeferred }: { checksDeferred: boolean },
 ): Promise<void> {
   rehearsals += 1;
   const name = `postbox_test_${rehearsals}`;
@@ -34,6 +37,13 @@ export async function rehearse<Tx>(
     });
     if (rehearsal.guard) await check(rehearsal.guard.end(name));
     if (lifetime.failure) throw lifetime.failure;
+
+    if (checksDeferred && rehearsal.checkDeferred) {
+      // The rollback defers the checks again, for the rest of the test's transaction.
+      await rehearsal.run(`SAVEPOINT ${name}_deferred`);
+      await rehearsal.run(rehearsal.checkDeferred);
+      await rehearsal.run(`ROLLBACK TO SAVEPOINT ${name}_deferred`);
+    }
 
     await check(`RELEASE SAVEPOINT ${name}`);
   } catch (error) {

@@ -194,6 +194,7 @@ export class PostgresStore<Tx> implements Store<Tx> {
           SELECT current_setting('a handler must not commit its transaction')`,
         end: (name) => `CLOSE ${name}`,
       },
+      checkDeferred: "SET CONSTRAINTS ALL IMMEDIATE",
     };
   }
 

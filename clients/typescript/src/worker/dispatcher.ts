@@ -39,7 +39,7 @@ export class Dispatcher<Tx> {
     this.#run = run;
     this.#until = until;
     this.#declaration = declaration;
-    this.#held = new Held(run.settings.concurrency);
+    this.#held = new Held(() => run.concurrency);
     void run.stopping.promise.then(this.wake);
   }
 
@@ -144,7 +144,8 @@ export class Dispatcher<Tx> {
 
     const now = performance.now();
     const done = [...this.#held.done.keys()];
-    const report = { held: this.#held.ages(now), max, done, untilEmpty, ...watchdog.due(now) };
+    const { concurrency } = this.#run;
+    const report = { concurrency, held: this.#held.ages(now), max, done, untilEmpty, ...watchdog.due(now) };
     const reply = await queue.dispatch(report, handlers.hasAnyWithoutTransaction);
 
     for (const id of done) this.#held.done.delete(id);

@@ -12,6 +12,7 @@ import { telemetry } from "./telemetry.js";
 
 const UNHANDLED_HINT =
   "add one, or ignore other types with the worker's option `declare: true`, and retry the event if it is dead";
+const UNKNOWN_VERSION_HINT = "add one for that version, and retry the event if it is dead";
 
 export type Route = Pick<QueuedEvent, "eventType" | "schemaVersion">;
 
@@ -29,6 +30,7 @@ export class Handlers<Tx> {
   readonly #entries = new Map<string, Entry<Tx>>();
   readonly #eventTypes = new Set<string>();
   #fallback: Entry<Tx> | undefined;
+  hasAnyWithTransaction = false;
   hasAnyWithoutTransaction = false;
 
   constructor(protocol: Protocol<Tx>, consumer: string) {
@@ -60,6 +62,7 @@ export class Handlers<Tx> {
       this.#entries.set(keyOf(route), entry);
       this.#eventTypes.add(route.eventType);
     }
+    this.hasAnyWithTransaction ||= registration.hasTransaction;
     this.hasAnyWithoutTransaction ||= !registration.hasTransaction;
   }
 
@@ -74,7 +77,10 @@ export class Handlers<Tx> {
   /** `tx` is undefined unless the event needs one. With its `lifetime`, writes beside it are noticed. */
   async run(event: QueuedEvent, cancellation: AbortController, tx?: Tx, lifetime?: Lifetime): Promise<void> {
     const entry = this.#find(event);
-    if (!entry) throw new UnhandledError(`${keyOf(event)} has no handler; hint: ${UNHANDLED_HINT}`);
+    if (!entry) {
+      const hint = this.takesType(event) ? UNKNOWN_VERSION_HINT : UNHANDLED_HINT;
+      throw new UnhandledError(`${keyOf(event)} has no handler; hint: ${hint}`);
+    }
 
     const { handler, hasTransaction, description } = entry;
     const lender = lifetime && this.#protocol.lender();

@@ -15,13 +15,13 @@ export class Held {
   /** The leases that have succeeded without a transaction, until a call has reported them. */
   readonly done: Map<string, Lease> = new Map();
 
-  readonly #concurrency: number;
+  readonly #concurrency: () => number;
   readonly #unrecorded: string[] = [];
   readonly #running = new Map<string, number>();
   readonly #finishedAt: number[] = [];
   #waiting: { lease: Lease; since: number }[] = [];
 
-  constructor(concurrency: number) {
+  constructor(concurrency: () => number) {
     this.#concurrency = concurrency;
   }
 
@@ -46,7 +46,7 @@ export class Held {
   /** Returns the next lease if a slot is free. A stopping worker starts only those that it cannot return. */
   start(isStopping: boolean, now: number): Lease | undefined {
     const lease = this.#waiting[0]?.lease;
-    if (!lease || this.#running.size >= this.#concurrency) return undefined;
+    if (!lease || this.#running.size >= this.#concurrency()) return undefined;
     if (isStopping && lease.version !== "first") return undefined;
 
     this.#waiting.shift();
@@ -71,7 +71,10 @@ export class Held {
 
   wanted(now: number): number {
     const allowance = this.#finishedAt.filter((at) => now - at < AHEAD_WINDOW_MS).length;
-    return this.#waiting.length > allowance / 2 ? 0 : this.#concurrency + allowance - this.size;
+    if (this.#waiting.length > allowance / 2) return 0;
+
+    // More leases than the concurrency can be running, after a consumer's share of its pool has shrunk.
+    return Math.max(this.#concurrency() + allowance - this.size, 0);
   }
 
   /** The argument `held` of `dispatch_leases`. */

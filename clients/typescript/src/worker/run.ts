@@ -6,6 +6,7 @@ import { describeWithStack } from "../sql/failure.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
 import { FailureLog } from "./failure-log.js";
 import type { Handlers } from "./handlers.js";
+import { PoolShare } from "./pool-share.js";
 import type { Settings } from "./settings.js";
 import { type Turns, turnsOf } from "./turns.js";
 import { Watchdog } from "./watchdog.js";
@@ -28,6 +29,8 @@ export class Run<Tx> {
   /** The error with which the worker ends. */
   failure: { error: unknown } | undefined;
 
+  /** Handlers without a transaction hold no connection, so a worker that has only those needs no share. */
+  readonly #share: PoolShare | undefined;
   #timer: NodeJS.Timeout | undefined;
   #hasWaitedForTurn = false;
 
@@ -39,6 +42,12 @@ export class Run<Tx> {
     this.queue = new Queue(store.protocol, settings, this.warn.bind(this));
     this.watchdog = new Watchdog(settings);
     this.failureLog = new FailureLog(settings.consumer);
+    this.#share = handlers.hasAnyWithTransaction ? new PoolShare(store, settings) : undefined;
+  }
+
+  /** How many handlers may run at once now. */
+  get concurrency(): number {
+    return this.#share?.concurrency ?? this.settings.concurrency;
   }
 
   /** Returns what the turn must be given back to, or nothing if the worker stops first. */
@@ -46,7 +55,7 @@ export class Run<Tx> {
     const turns = turnsOf(this.store.protocol.lender());
     if (turns.tryTake()) return turns;
 
-    if (!this.#hasWaitedForTurn) {
+    if (!this.#hasWaitedForTurn && !this.settings.fitsPool) {
       this.warn("handlers wait for the pool; hint: allow one connection more than the concurrency of all its workers");
     }
     this.#hasWaitedForTurn = true;
@@ -82,6 +91,7 @@ export class Run<Tx> {
   end(): void {
     this.phase = "ended";
     clearTimeout(this.#timer);
+    this.#share?.leave();
     this.watchdog.close();
     this.queue.close();
     this.failureLog.flush();

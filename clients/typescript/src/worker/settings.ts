@@ -2,6 +2,7 @@
 
 import { hostname } from "node:os";
 import { STATEMENT_TIMEOUT_MS, TIMER_MS_MAX } from "../core/deadline.js";
+import type { Strictness } from "../core/strictness.js";
 import type { RetryPolicy } from "../queue/declaration.js";
 import { describe } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
@@ -58,12 +59,14 @@ export interface WorkerOptions {
 
 export type Settings = { [Name in keyof WorkerOptions]-?: NonNullable<WorkerOptions[Name]> } & {
   consumer: string;
-  strict: boolean;
+  strictness: Strictness;
+  /** Whether `concurrency` is only an upper limit, which a small or shared pool lowers without a warning. */
+  fitsPool: boolean;
   /** Whether the application has set `onError`. */
   hasErrorHook: boolean;
 };
 
-export function toSettings(consumer: string, options: WorkerOptions, strict: boolean): Settings {
+export function toSettings(consumer: string, options: WorkerOptions, strictness: Strictness): Settings {
   if (options.retry && !options.declare) {
     throw new TypeError("only a worker that declares its consumer can set `retry`; hint: add `declare: true`");
   }
@@ -81,7 +84,8 @@ export function toSettings(consumer: string, options: WorkerOptions, strict: boo
 
   return {
     consumer,
-    strict,
+    strictness,
+    fitsPool: false,
     hasErrorHook: Boolean(options.onError),
     declare: options.declare ?? false,
     retry: options.retry ?? {},

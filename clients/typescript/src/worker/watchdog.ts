@@ -23,6 +23,10 @@ export function shutdownReason(): Error {
   return new TryLater(0, "the worker shut down before the handler returned");
 }
 
+export function timeoutReason(timeoutMs: number): Error {
+  return new PostboxError(`the handler exceeded its timeout of ${timeoutMs} ms`);
+}
+
 export class Watchdog {
   readonly #settings: Settings;
   /** When each running handler began. */
@@ -49,7 +53,7 @@ export class Watchdog {
     }
 
     function timeOut(): void {
-      watched.cancel(new PostboxError(`the handler exceeded its timeout of ${timeoutMs} ms`));
+      watched.cancel(timeoutReason(timeoutMs));
     }
 
     const warning = setTimeout(warn, warnAfterMs);

@@ -2,14 +2,12 @@
 
 import type { EventDefinition } from "../core/event.js";
 import type { Declaration } from "../queue/declaration.js";
-import { Lifetime } from "../session/lifetime.js";
-import { rehearse } from "../session/rehearsal.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
 import { Dispatcher, type Until } from "./dispatcher.js";
 import { Handlers, type Registration, type Route } from "./handlers.js";
 import type { Middleware } from "./middleware.js";
 import { Run } from "./run.js";
-import { type Settings, toSettings, type WorkerOptions } from "./settings.js";
+import type { Settings } from "./settings.js";
 
 /**
  * Applies an event in the transaction `tx`, which the worker commits. Returning counts as applied, so await all work.
@@ -21,27 +19,31 @@ export type Handler<Tx, Event = QueuedEvent> = (tx: Tx, event: Event) => Promise
 type Typed<Data> = QueuedEvent & { readonly data: Data };
 type HandlerWithoutTransaction<Event = QueuedEvent> = (event: Event) => PromiseLike<unknown>;
 
-/** Applies the events in one consumer's receive queue. Run any number of workers, in any number of processes. */
+/**
+ * Applies the events in one consumer's receive queue. Run any number of workers, in any number of processes. New code
+ * uses the subclass `Consumer`.
+ */
 export class Worker<Tx> {
   /** @internal */
   readonly store: Store<Tx>;
   /** @internal */
   readonly handlers: Handlers<Tx>;
-  readonly #settings: Settings;
+  /** @internal */
+  readonly settings: Settings;
   #activeRuns = 0;
 
   /** @internal */
-  constructor(store: Store<Tx>, consumer: string, options: WorkerOptions) {
+  constructor(store: Store<Tx>, settings: Settings) {
     this.store = store;
-    this.handlers = new Handlers(store.protocol, consumer);
-    this.#settings = toSettings(consumer, options, store.strictness.isStrict);
+    this.handlers = new Handlers(store.protocol, settings.consumer);
+    this.settings = settings;
   }
 
   /**
    * Adds middleware around all handlers that have a transaction. The first one added is the outermost.
    *
    * @example
-   * worker.use(async (tx, event, next) => {
+   * consumer.use(async (tx, event, next) => {
    *   await tx.query("SELECT set_config('app.tenant', $1, true)", [event.headers.tenant]);
    *   await next();
    * });
@@ -71,7 +73,7 @@ export class Worker<Tx> {
    * aggregate. Pass `eventId` as the call's idempotency key. The worker's `batch` must be 1.
    *
    * @example
-   * worker.onWithoutTransaction(OrderPlaced, ({ eventId, data }) => sendMail(data, { idempotencyKey: eventId }));
+   * consumer.onWithoutTransaction(OrderPlaced, ({ eventId, data }) => sendMail(data, { idempotencyKey: eventId }));
    */
   onWithoutTransaction<Data>(
     definition: EventDefinition<never, Data>,
@@ -96,8 +98,8 @@ export class Worker<Tx> {
   }
 
   /**
-   * Registers the handler of all other event types. Without one, they fail and become dead, unless the worker has the
-   * option `declare`. It never gets an unknown version of a type that has a handler.
+   * Registers the handler of all other event types. Without one, a `Consumer` ignores them, and a worker without `declare`
+   * fails on them. It never gets an unknown version of a type that has a handler.
    */
   fallback(handler: Handler<Tx>): this {
     return this.#add("fallback", { hasTransaction: true, handler });
@@ -127,17 +129,6 @@ export class Worker<Tx> {
     return this.#run("empty", options.signal);
   }
 
-  /** @internal */
-  rehearse(tx: Tx, event: QueuedEvent): Promise<void> {
-    const lifetime = new Lifetime();
-    lifetime.obey(this.store.strictness, (message) => {
-      this.#settings.onWarning(message, event);
-    });
-
-    const work = (handle: Tx): Promise<void> => this.handlers.run(event, new AbortController(), handle, lifetime);
-    return rehearse(this.store.rehearsal(tx), lifetime, work);
-  }
-
   async #run(until: Until, signal: AbortSignal | undefined): Promise<void> {
     if (this.handlers.eventTypes?.length === 0) {
       throw new TypeError("the worker has no handler, so every event would become dead; hint: call on() before run()");
@@ -145,8 +136,8 @@ export class Worker<Tx> {
     if (signal?.aborted) return;
 
     const { protocol } = this.store;
-    const { consumer, listen, ownSession } = this.#settings;
-    const run = new Run(this.store, this.#settings, this.handlers);
+    const { consumer, listen, ownSession } = this.settings;
+    const run = new Run(this.store, this.settings, this.handlers);
     const dispatcher = new Dispatcher(run, until, this.#declaration());
     signal?.addEventListener("abort", run.stop);
     this.#checkPool(run);
@@ -166,12 +157,12 @@ export class Worker<Tx> {
   }
 
   #declaration(): Declaration | undefined {
-    if (!this.#settings.declare) return undefined;
-    return { eventTypes: this.handlers.eventTypes, retry: this.#settings.retry };
+    if (!this.settings.declare) return undefined;
+    return { eventTypes: this.handlers.eventTypes, retry: this.settings.retry };
   }
 
   #add(route: Route | "fallback", registration: Registration<Tx>): this {
-    const { declare, batch } = this.#settings;
+    const { declare, batch } = this.settings;
     if (declare && this.#activeRuns > 0) {
       throw new TypeError("the worker has already declared its event types; hint: add all handlers before run()");
     }
@@ -191,7 +182,7 @@ export class Worker<Tx> {
         "the worker can neither close a connection that hangs nor notice a write beside a transaction; " +
           "hint: pass the option `pool` to createPostbox",
       );
-    } else if (lender.size === 1) {
+    } else if (lender.size === 1 && !this.settings.fitsPool) {
       run.warn("the pool's size is 1, so heartbeats wait for handlers; hint: allow 2 connections or more");
     }
   }

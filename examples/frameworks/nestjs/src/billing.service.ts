@@ -1,5 +1,5 @@
 import { Inject, Injectable, Logger, type OnApplicationBootstrap, type OnModuleDestroy } from "@nestjs/common";
-import type { Worker } from "postbox";
+import type { Consumer } from "postbox";
 import type { EntityManager } from "typeorm";
 import { Invoice } from "./entities.js";
 import { OrderPlaced } from "./orders.service.js";
@@ -7,26 +7,25 @@ import { POSTBOX, type Postbox } from "./postbox.module.js";
 
 @Injectable()
 export class BillingService implements OnApplicationBootstrap, OnModuleDestroy {
-  readonly worker: Worker<EntityManager>;
+  readonly consumer: Consumer<EntityManager>;
   private readonly stop = new AbortController();
   private running?: Promise<void>;
 
   constructor(@Inject(POSTBOX) postbox: Postbox) {
-    const options = { declare: true, shutdownTimeoutMs: 20_000 };
-    this.worker = postbox.worker("billing", options).on(OrderPlaced, async (tx, { data }) => {
+    this.consumer = postbox.consumer("billing").on(OrderPlaced, async (tx, { data }) => {
       await tx.insert(Invoice, { orderId: data.id, total: data.total });
     });
   }
 
   onApplicationBootstrap(): void {
-    this.running = this.worker.run({ signal: this.stop.signal }).catch((error: unknown) => {
+    this.running = this.consumer.run({ signal: this.stop.signal }).catch((error: unknown) => {
       // Without this, the application would look healthy and bill nothing.
       Logger.fatal(String(error), BillingService.name);
       process.exit(1);
     });
   }
 
-  // Nest closes the DataSource in a later phase, onApplicationShutdown.
+  // `app.close()` also stops the consumer. Nest closes the DataSource in a later phase, onApplicationShutdown.
   async onModuleDestroy(): Promise<void> {
     this.stop.abort();
     await this.running;

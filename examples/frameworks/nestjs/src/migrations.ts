@@ -1,4 +1,4 @@
-import { schemaSql } from "postbox/schema";
+import { setupSql } from "postbox/schema";
 import type { MigrationInterface, QueryRunner } from "typeorm";
 
 export class CreateShop1700000000000 implements MigrationInterface {
@@ -14,13 +14,11 @@ export class CreateShop1700000000000 implements MigrationInterface {
 
 export class InstallPostbox1700000000001 implements MigrationInterface {
   async up(runner: QueryRunner): Promise<void> {
-    await runner.query(schemaSql("postgres", "outbox"));
-    await runner.query(schemaSql("postgres", "queue"));
-    await runner.query("SELECT postbox.subscribe('billing')");
+    await runner.query(setupSql("postgres"));
   }
 
   // The schema stays, because it may hold undelivered events.
-  async down(runner: QueryRunner): Promise<void> {
-    await runner.query("SELECT postbox.unsubscribe('billing')");
+  down(): Promise<void> {
+    return Promise.resolve();
   }
 }

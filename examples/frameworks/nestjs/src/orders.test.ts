@@ -11,7 +11,7 @@ import { OrderPlaced, OrdersService } from "./orders.service.js";
 await dataSource.initialize();
 after(() => dataSource.destroy());
 
-const postbox = createPostbox(dataSource, { strict: true });
+const postbox = createPostbox(dataSource);
 
 /** Runs a test in a transaction, and rolls it back. */
 async function rolledBack(work: (tx: EntityManager) => Promise<void>): Promise<void> {
@@ -36,8 +36,8 @@ test("placing an order publishes an event", () =>
 
 test("a placed order is billed", () =>
   rolledBack(async (tx) => {
-    const { worker } = new BillingService(postbox);
-    const relay = await TestRelay.start([worker], tx);
+    const { consumer } = new BillingService(postbox);
+    const relay = await TestRelay.start([consumer], tx);
     const orderId = await new OrdersService(tx, postbox).place("ann", 10);
     await relay.drain();
 

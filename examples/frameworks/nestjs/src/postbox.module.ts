@@ -6,9 +6,7 @@ export const POSTBOX = Symbol("postbox");
 export type Postbox = ReturnType<typeof createPostbox>;
 
 @Module({
-  providers: [
-    { provide: POSTBOX, inject: [DataSource], useFactory: (db: DataSource) => createPostbox(db, { strict: true }) },
-  ],
+  providers: [{ provide: POSTBOX, inject: [DataSource], useFactory: (db: DataSource) => createPostbox(db) }],
   exports: [POSTBOX],
 })
 export class PostboxModule {}
