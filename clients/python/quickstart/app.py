@@ -2,12 +2,11 @@ import os
 from dataclasses import dataclass
 from uuid import UUID, uuid4
 
+import postbox.psycopg
 import psycopg
 
-import postbox.psycopg
-
 url = os.environ["DATABASE_URL"]
-worker = postbox.Worker(postbox.psycopg.database(url), "billing", strict=True, declare=True)
+consumer = postbox.Consumer(postbox.psycopg.database(url), "billing")
 
 
 @dataclass
@@ -16,7 +15,7 @@ class OrderPlaced(postbox.TypedEvent, event_type="order.placed", aggregate_type=
     total: int
 
 
-@worker.on(OrderPlaced)  # one invoice for each order, whatever crashes
+@consumer.on(OrderPlaced)  # one invoice for each order, whatever crashes
 def bill(tx: psycopg.Connection, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
     print("billing order", order.id)
     tx.execute("INSERT INTO invoices VALUES (%s, %s)", [order.id, order.total])
@@ -30,4 +29,4 @@ with psycopg.connect(url) as tx, tx.transaction():  # the order and its event co
     tx.execute("INSERT INTO orders VALUES (%s, %s)", [order.id, order.total])
     postbox.Outbox().publish(tx, order)
 
-worker.run(signals=True)
+consumer.run()

@@ -155,15 +155,19 @@ def nothing_is_logged_yet(monkeypatch):
     monkeypatch.setattr("postbox._doubts._warned", set())
 
 
-@contextmanager
 def mysql_database(part):
-    """Yields an autocommit connection, the name of a new schema with this part, and a function that connects."""
+    return mysql_schema(postbox.schema_sql("mysql", part))
+
+
+@contextmanager
+def mysql_schema(script):
+    """Yields an autocommit connection, the name of a new schema that the script fills, and a function that connects."""
     url = make_url(server_url("TEST_MYSQL_URL", "a MySQL or MariaDB server on which you may create databases"))
     connect = partial(pymysql.connect, **url.translate_connect_args(username="user"))
     schema = f"postbox_test_{uuid.uuid4().hex}"
 
     # The server finds the end of a routine without the command-line client's delimiters.
-    script = re.sub(r"(?m)^DELIMITER .*", "", postbox.schema_sql("mysql", part)).replace(";;", ";")
+    script = re.sub(r"(?m)^DELIMITER .*", "", script).replace(";;", ";")
     with closing(connect(autocommit=True, client_flag=pymysql.constants.CLIENT.MULTI_STATEMENTS)) as admin:
         with admin.cursor() as cursor:
             cursor.execute(script.replace("`postbox`", schema))
@@ -202,8 +206,8 @@ class Queue:
         db.execute("INSERT INTO postbox.queue_consumer VALUES (%s, 1, 0, 0, 3600000, true)", [self.name])
         db.execute("INSERT INTO postbox.queue_receiver (consumer) VALUES (%s)", [self.name])
 
-    def send(self):
-        self.db.execute(ENQUEUE, [self.name])
+    def send(self, event_type="raw"):
+        self.db.execute(ENQUEUE.replace("raw", event_type), [self.name])
 
     def allow_attempts(self, count):
         self.db.execute("UPDATE postbox.queue_consumer SET attempts_max = %s WHERE consumer = %s", [count, self.name])

@@ -16,7 +16,7 @@ from sqlalchemy.orm import Session, sessionmaker
 import postbox.asyncpg
 import postbox.pymongo
 import postbox.sqlalchemy
-from postbox import AsyncOutbox, AsyncWorker, Outbox, ReceivedEvent, TypedEvent, Worker
+from postbox import AsyncConsumer, AsyncOutbox, AsyncWorker, Consumer, Outbox, ReceivedEvent, TypedEvent, Worker
 
 
 @dataclass
@@ -73,3 +73,9 @@ def handlers(engine: Engine, async_engine: AsyncEngine) -> None:
     worker.on(Placed)(bill_async)  # type: ignore[arg-type]
     Worker(postbox.sqlalchemy.database(engine), "billing").on(Placed)(bill)  # type: ignore[arg-type]
     AsyncWorker(postbox.sqlalchemy.async_database(async_sessionmaker(async_engine)), "billing").on(Placed)(bill_async)
+
+    consumer = Consumer(postbox.sqlalchemy.database(sessionmaker(engine)), "billing")
+    consumer.on(Placed)(bill)
+    consumer.on(Placed)(bill_async)  # type: ignore[arg-type]
+    Consumer(postbox.sqlalchemy.database(engine), "billing", strict=False)  # type: ignore[call-arg]
+    AsyncConsumer(postbox.sqlalchemy.async_database(async_sessionmaker(async_engine)), "mail").on(Placed)(bill_async)

@@ -19,7 +19,7 @@ import postbox.psycopg
 import postbox.pymysql
 import postbox.sqlalchemy
 from conftest import mysql_database, with_driver
-from postbox import AsyncWorker, NotInstalled, PostboxError, RetryPolicy, Worker
+from postbox import AsyncWorker, Consumer, NotInstalled, PostboxError, RetryPolicy, Worker
 
 EVENTS = """
     INSERT INTO @queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
@@ -63,6 +63,7 @@ class Mail:
         self.admin = admin
         self.schema = schema
         self.is_mysql = schema != "postbox"
+        self.consumer = partial(Consumer, database, "mail", schema=schema)
         self.worker = partial(Worker, database, "mail", schema=schema)
 
     def sql(self, script):
@@ -138,6 +139,36 @@ def test_types_and_policy_are_declared_once_under_the_workers_id(mail):
         "backoff_max_ms": 2_592_000_000,
         "dead_blocks": False,
     }
+
+
+def test_a_consumer_passes_over_another_type_and_stores_its_defaults(mail):
+    seen = []
+    mail.place_and_pay()
+    consumer = mail.consumer()
+
+    @consumer.on("order.paid")
+    def send_receipt(tx, event):
+        seen.append((options_of(mail.sql(OWN_DECLARATION)), mail.sql("SELECT concurrency FROM @queue_worker")))
+
+    consumer.run(until_empty=True)
+    assert seen == [({"event_types": ["order.paid"], "attempts_max": 300}, [8])]
+    assert mail.sql("SELECT count(*) FROM @queue") == [0]
+
+
+@pytest.mark.parametrize(
+    ("retry", "stored"),
+    [
+        (RetryPolicy(dead_blocks=False), {"attempts_max": 300, "dead_blocks": False}),
+        (RetryPolicy(attempts_max=3), {"attempts_max": 3}),
+    ],
+)
+def test_a_consumers_retry_option_replaces_single_keys(retry, stored, postgres):
+    consumer = postgres.consumer(retry=retry)
+    consumer.on("order.paid")(print)
+    consumer.run(until_empty=True)
+
+    declared = options_of(postgres.sql("SELECT options FROM @queue_declaration"))
+    assert declared == {"event_types": ["order.paid"], **stored}
 
 
 def test_a_fallback_declares_all_types(mail):

@@ -11,7 +11,7 @@ from django.db import connection, connections, transaction
 
 import postbox.django
 from conftest import DEADLINE_S, ENQUEUE, counts
-from postbox import RetryPolicy, Worker
+from postbox import Consumer, RetryPolicy, Worker
 
 pytestmark = pytest.mark.usefixtures("django_site")
 urlpatterns = []
@@ -21,11 +21,11 @@ urlpatterns = []
 def work(request, queue, monkeypatch):
     """Sends events, and runs the command until the queue is empty."""
 
-    def work(handler, events=1, **options):
+    def work(handler, events=1, cls=Worker, **options):
         for _ in range(events):
             queue.send()
 
-        worker = Worker(postbox.django.database(), queue.name, **options)
+        worker = cls(postbox.django.database(), queue.name, **options)
         worker.fallback(handler)
         monkeypatch.setitem(globals(), "worker", worker)
         call_command("postbox_worker", f"{__name__}.worker", "--until-empty")
@@ -101,6 +101,11 @@ def test_the_command_declares_the_consumer(work, queue):
 
     with pytest.raises(CommandError, match="attempts_max must be"):
         work(lambda tx, event: insert(), declare=True, retry=RetryPolicy(attempts_max=0))
+
+
+def test_the_command_runs_a_consumer(work, queue):
+    work(lambda tx, event: insert(), cls=Consumer)
+    assert counts(queue.db) == (1, 0)
 
 
 @pytest.mark.parametrize("path", ["absent.worker", f"{__name__}.insert"])

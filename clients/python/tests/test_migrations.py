@@ -7,9 +7,10 @@ import psycopg
 import pytest
 from alembic.migration import MigrationContext
 from alembic.operations import Operations
+from sqlalchemy import NullPool, create_engine
 
 import postbox.alembic
-from conftest import django_database, with_driver
+from conftest import django_database, mysql_schema, with_driver
 
 PARTS = '"outbox", "requests", "audit", "queue"'
 CONSUMERS = ["billing", 'o\'brien "100%" %s %(x)s :name \\:a \\x41 $1 ?; -- é']
@@ -75,7 +76,7 @@ def django_project(url, operations):
 from datetime import timedelta
 from django.db import migrations
 from postbox import RetryPolicy
-from postbox.django import Install, Subscribe
+from postbox.django import Install, Setup, Subscribe
 
 class Migration(migrations.Migration):
     operations = {operations}
@@ -90,6 +91,50 @@ def manage(folder, files, *command):
 def test_django(tmp_path, empty_url, url):
     manage(tmp_path, django_project(empty_url, f'[Install({PARTS}), Install("outbox")]'), "migrate")
     assert functions(empty_url) == functions(url)
+
+
+def assert_is_set_up(url):
+    with psycopg.connect(url) as connection:
+        assert connection.execute("SELECT postbox.commit_order()").fetchone() == (True,)
+        assert connection.execute("SELECT count(*) FROM postbox.queue, postbox.outbox").fetchone() == (0,)
+
+
+def test_the_setup_script_can_run_twice(empty_url):
+    for _ in range(2):
+        run_script(empty_url, postbox.setup_sql("postgres"))
+        assert_is_set_up(empty_url)
+
+
+def test_the_setup_script_installs_both_parts_on_mysql():
+    with mysql_schema(postbox.setup_sql("mysql")) as (admin, schema, _), admin.cursor() as cursor:
+        cursor.execute(f"SELECT count(*) FROM {schema}.queue, {schema}.outbox")
+        assert cursor.fetchone() == (0,)
+
+
+def test_djangos_setup_can_run_twice(tmp_path, empty_url):
+    manage(tmp_path, django_project(empty_url, "[Setup(), Setup()]"), "migrate")
+    assert_is_set_up(empty_url)
+
+
+def test_alembics_setup_can_run_twice(empty_url):
+    engine = create_engine(with_driver(empty_url, "psycopg"), poolclass=NullPool)
+    with engine.begin() as connection, Operations.context(MigrationContext.configure(connection)):
+        postbox.alembic.setup()
+        postbox.alembic.setup()
+
+    assert_is_set_up(empty_url)
+
+
+def test_setup_names_a_database_that_it_does_not_support():
+    with pytest.raises(ValueError, match="SQLite has no queue"):
+        postbox.setup_sql("sqlite")
+    with pytest.raises(ValueError, match="no setup for the database 'postgresql'"):
+        postbox.setup_sql("postgresql")
+
+    for dialect, message in [("sqlite", "SQLite has no queue"), ("mysql", "hint: run `postbox setup`")]:
+        context = MigrationContext.configure(dialect_name=dialect, opts={"as_sql": True})
+        with Operations.context(context), pytest.raises(TypeError, match=message):
+            postbox.alembic.setup()
 
 
 @pytest.mark.parametrize("mode", ["migrate", "sqlmigrate"])

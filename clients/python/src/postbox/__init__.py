@@ -1,8 +1,8 @@
 """Publishes and applies postbox's events in your own database transactions.
 
-The modules `psycopg`, `asyncpg`, `sqlalchemy`, `django` and `pymysql` connect workers to a driver. `asgi` and `django`
-have the middleware for idempotent requests, and `testing` has the test helpers. `pymongo` has the outbox and the inbox
-for MongoDB, and `opentelemetry` the spans and metrics of workers.
+The modules `psycopg`, `asyncpg`, `sqlalchemy`, `django` and `pymysql` connect consumers to a driver. `asgi` and
+`django` have the middleware for idempotent requests, and `testing` has the test helpers. `pymongo` has the outbox and
+the inbox for MongoDB, and `opentelemetry` the spans and metrics of handlers.
 """
 
 from postbox._beside import outside_transaction
@@ -26,12 +26,14 @@ from postbox._event import Event, ReceivedEvent, TypedEvent
 from postbox._inbox import AsyncInbox, Inbox
 from postbox._message import decode
 from postbox._outbox import AsyncOutbox, Outbox
-from postbox._schema import schema_sql
+from postbox._schema import schema_sql, setup_sql
 from postbox._signature import verify
 from postbox._transaction import AsyncTransaction, Transaction
 from postbox._worker.api import AsyncWorker, Worker
+from postbox._worker.consumer import AsyncConsumer, Consumer
 
 __all__ = [
+    "AsyncConsumer",
     "AsyncDatabase",
     "AsyncInbox",
     "AsyncOutbox",
@@ -39,6 +41,7 @@ __all__ = [
     "AsyncWorker",
     "BadMessage",
     "BadSignature",
+    "Consumer",
     "Database",
     "Event",
     "Inbox",
@@ -63,5 +66,6 @@ __all__ = [
     "decode",
     "outside_transaction",
     "schema_sql",
+    "setup_sql",
     "verify",
 ]

@@ -156,7 +156,7 @@ class _Source(Generic[Tx]):
 
 
 class Database(_Source[Tx]):
-    """Blocking connections for a `Worker` or a middleware, whose handlers get a `Tx`.
+    """Blocking connections for a `Consumer`, a `Worker` or a middleware, whose handlers get a `Tx`.
 
     Get one from the function `database` in `postbox.psycopg`, `postbox.sqlalchemy`, `postbox.django` or
     `postbox.pymysql`. The constructor is not public.
@@ -164,7 +164,7 @@ class Database(_Source[Tx]):
 
 
 class AsyncDatabase(_Source[Tx]):
-    """Async connections for an `AsyncWorker` or the ASGI middleware, whose handlers get a `Tx`.
+    """Async connections for an `AsyncConsumer`, an `AsyncWorker` or the ASGI middleware, whose handlers get a `Tx`.
 
     Get one from the function `async_database` in `postbox.psycopg`, `postbox.asyncpg` or `postbox.sqlalchemy`. The
     constructor is not public.

@@ -11,6 +11,26 @@ Part = Literal["outbox", "inbox", "requests", "audit", "queue"]
 
 # Drivers and SQLAlchemy read `%` and `:name` as parameters, and Alembic's offline mode replaces tabs.
 _NEEDS_ESCAPE = re.compile(r"['\\%\x00-\x1f]|:(?! )")
+_COMMIT_ORDER = 'DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true); END $postbox$;\n'
+_NO_QUEUE = "SQLite has no queue, so it cannot be set up for consumers; hint: run `postbox migrate outbox`"
+
+
+def setup_sql(database: Literal["postgres", "mysql"]) -> str:
+    """Returns the script that installs the outbox and the queue. On PostgreSQL, it also turns commit order on.
+
+    Run PostgreSQL's script in one transaction. It also upgrades, and is safe to run again. Run the script for MySQL and
+    MariaDB once, with their command-line client, and upgrade with the command `postbox setup`.
+
+    Raises `ValueError` for any other database.
+    """
+    if database not in ("postgres", "mysql"):
+        unknown = f'postbox has no setup for the database {database!r}; hint: pass "postgres" or "mysql"'
+        raise ValueError(_NO_QUEUE if database == "sqlite" else unknown)
+
+    scripts = [schema_sql(database, "outbox"), schema_sql(database, "queue")]
+    if database == "postgres":
+        scripts.append(_COMMIT_ORDER)
+    return "\n".join(scripts)
 
 
 def schema_sql(database: Dialect, part: Part) -> str:
@@ -26,10 +46,22 @@ def schema_sql(database: Dialect, part: Part) -> str:
 
 
 def migration_statement(vendor: str, part: Part) -> str:
-    """The script as one statement, which every driver can run, and which is atomic even outside a transaction."""
     if vendor != "postgresql":
         raise TypeError(f"this migration needs PostgreSQL, but the database is {vendor}; hint: run `postbox migrate`")
-    return f"DO $install$ BEGIN EXECUTE $script$\n{schema_sql('postgres', part)}\n$script$; END $install$"
+    return _one_statement(schema_sql("postgres", part))
+
+
+def setup_statement(vendor: str) -> str:
+    if vendor == "sqlite":
+        raise TypeError(_NO_QUEUE)
+    if vendor != "postgresql":
+        raise TypeError(f"this migration needs PostgreSQL, but the database is {vendor}; hint: run `postbox setup`")
+    return _one_statement(setup_sql("postgres"))
+
+
+def _one_statement(script: str) -> str:
+    """Every driver can run the result, and it is atomic even outside a transaction."""
+    return f"DO $install$ BEGIN EXECUTE $script$\n{script}\n$script$; END $install$"
 
 
 def subscribe_statement(

@@ -71,12 +71,12 @@ def _own(watch: Watch) -> Any:
 
 def _is_same_database(engine: Engine, own: Any) -> bool:
     """Flask-SQLAlchemy creates an engine of its own, so the pool alone does not tell."""
-    connection = own.bind if isinstance(own, Session) else own
-    if not isinstance(connection, Connection):
+    bind = (own.bind or own.get_bind()) if isinstance(own, Session) else own  # a test's session may have an engine
+    if not isinstance(bind, Connection | Engine):
         return False
 
-    addresses = {(url.host, url.port, url.database) for url in [engine.url, connection.engine.url]}
-    return engine.pool is connection.engine.pool or (len(addresses) == 1 and bool(engine.url.database))
+    addresses = {(url.host, url.port, url.database) for url in [engine.url, bind.engine.url]}
+    return engine.pool is bind.engine.pool or (len(addresses) == 1 and bool(engine.url.database))
 
 
 def _check_flushed(watch: Watch, session: Session, where: str) -> None:

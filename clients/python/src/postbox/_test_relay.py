@@ -9,7 +9,8 @@ from typing import Any
 
 from postbox._errors import PostboxError
 from postbox._event import ReceivedEvent
-from postbox._test_transaction import AnyWorker, atomic, run_handler
+from postbox._test_transaction import atomic, run_handler
+from postbox._test_warnings import AnyWorker, warn_of_missing_handler
 from postbox._worker.api import AsyncWorker
 from postbox._worker.carrier import unwrapped
 from postbox._worker.lease import EVENT_COLUMNS, event_of
@@ -112,8 +113,12 @@ class Relay:
     async def _deliver(self, event: ReceivedEvent) -> None:
         for worker in self._workers:
             key = (worker, event.event_id)
-            event_types = worker._handlers.event_types()
-            if key in self._applied or (event_types != "all" and event.event_type not in event_types):
+            if key in self._applied:
+                continue
+
+            if not worker._handlers.takes(event.event_type):
+                if not worker._settings.declare:
+                    warn_of_missing_handler(worker, event.event_type)
                 continue
 
             attempt = replace(event, attempts=self._attempts[key])

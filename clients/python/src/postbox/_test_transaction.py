@@ -6,17 +6,18 @@ from importlib import import_module
 from typing import Any
 from unittest.mock import NonCallableMock
 
+from postbox._beside import watching
 from postbox._database import Scope
 from postbox._drivers import IN_TRANSACTION
 from postbox._errors import NotInTransaction
 from postbox._event import ReceivedEvent
 from postbox._executor import Executor
 from postbox._guard import Guard
+from postbox._test_warnings import AnyWorker, WarningGuard
 from postbox._transaction import executor_of, package_of
 from postbox._wire import DbApiWire, resolved
-from postbox._worker.api import AsyncWorker, Worker
-
-AnyWorker = Worker[Any] | AsyncWorker[Any]
+from postbox._worker.api import AsyncWorker
+from postbox._worker.consumer import is_consumer
 
 _ENDED = (
     "the handler ended or aborted its transaction; hint: leave commit and rollback to the worker, and catch database "
@@ -36,7 +37,7 @@ async def run_handler(worker: AnyWorker, tx: Any, event: ReceivedEvent, is_check
 
     async with (
         scope.handle_for(tx) as given,
-        _checked(worker, given) if package and is_checked else nullcontext(given) as handle,
+        _checked(worker, given, event) if package and is_checked else nullcontext(given) as handle,
         scope.in_transaction(lambda: handle, is_strict),
     ):
         await worker._handlers.handle(handle, event)
@@ -45,7 +46,7 @@ async def run_handler(worker: AnyWorker, tx: Any, event: ReceivedEvent, is_check
 
 
 @asynccontextmanager
-async def _checked(worker: AnyWorker, tx: Any) -> AsyncIterator[Any]:
+async def _checked(worker: AnyWorker, tx: Any, event: ReceivedEvent) -> AsyncIterator[Any]:
     db = await executor_of(tx, isinstance(worker, AsyncWorker))
     is_django = package_of(tx) == "django"
     if is_django:  # its query counts must not include the savepoint
@@ -56,13 +57,17 @@ async def _checked(worker: AnyWorker, tx: Any) -> AsyncIterator[Any]:
         await db.execute("SAVEPOINT postbox_test", ())
 
     guard = Guard(worker._settings.strict)
+    watcher = guard if is_consumer(worker) else WarningGuard(worker, event.event_type)
+    watched = _watched(tx, db.driver, watcher) if worker._settings.strict else nullcontext()
+
     try:
-        with _guarded(tx, guard) as handle:
+        with _guarded(tx, guard) as handle, watched:
             yield handle
         guard.check()
         guard.raise_refusal()
     finally:
         guard.close()
+        watcher.close()
 
     if is_django and tx.get_rollback():
         raise NotInTransaction(_ENDED)
@@ -72,6 +77,32 @@ async def _checked(worker: AnyWorker, tx: Any) -> AsyncIterator[Any]:
             await db.execute("RELEASE SAVEPOINT postbox_test", ())
     except Exception as error:
         raise NotInTransaction(_ENDED) from error
+
+    if is_consumer(worker) and db.dialect == "postgres":
+        await _check_deferred_constraints(db)
+
+
+@contextmanager
+def _watched(tx: Any, driver: Any, guard: Guard) -> Iterator[None]:
+    """Notices the same writes beside the transaction as a running worker."""
+    current = tx() if callable(tx) else tx  # a scoped session
+
+    aliases: AbstractContextManager[None] = nullcontext()
+    if package_of(tx) == "django":
+        aliases = import_module("postbox.django._link").watching_other_aliases(tx.alias)
+
+    with aliases, watching(current, driver, guard):
+        yield
+
+
+async def _check_deferred_constraints(db: Executor) -> None:
+    """In production, the commit checks them. The rollback defers them again for the rest of the test."""
+    await db.execute("SAVEPOINT postbox_test", ())
+    try:
+        await db.execute("SET CONSTRAINTS ALL IMMEDIATE", ())
+    finally:
+        await db.execute("ROLLBACK TO SAVEPOINT postbox_test", ())
+        await db.execute("RELEASE SAVEPOINT postbox_test", ())
 
 
 def _guarded(tx: Any, guard: Guard) -> AbstractContextManager[Any]:

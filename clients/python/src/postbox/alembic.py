@@ -4,9 +4,20 @@ from alembic import op
 from sqlalchemy import text
 
 from postbox._declaration import Names, RetryPolicy
-from postbox._schema import Part, migration_statement, subscribe_statement, unsubscribe_statement
+from postbox._schema import Part, migration_statement, setup_statement, subscribe_statement, unsubscribe_statement
 
-__all__ = ["install", "subscribe", "unsubscribe"]
+__all__ = ["install", "setup", "subscribe", "unsubscribe"]
+
+
+def setup() -> None:
+    """Installs or upgrades the outbox and the queue on PostgreSQL, and turns commit order on.
+
+        def upgrade() -> None:
+            postbox.alembic.setup()
+
+    It installs the version that comes with this library, and is safe to run again.
+    """
+    _execute(setup_statement(op.get_context().dialect.name))
 
 
 def install(part: Part, *parts: Part) -> None:
@@ -15,8 +26,7 @@ def install(part: Part, *parts: Part) -> None:
     It installs the version that comes with this library, and is safe to run again.
     """
     for name in (part, *parts):
-        statement = migration_statement(op.get_context().dialect.name, name)
-        op.execute(text(statement.replace(":", r"\:")))  # SQLAlchemy would read a colon as a parameter
+        _execute(migration_statement(op.get_context().dialect.name, name))
 
 
 def subscribe(
@@ -24,9 +34,7 @@ def subscribe(
 ) -> None:
     """Subscribes a consumer on PostgreSQL, so that a relay without a sink delivers every later event to its queue.
 
-        def upgrade() -> None:
-            postbox.alembic.install("outbox", "queue")
-            postbox.alembic.subscribe("billing")
+    A `Consumer` needs no such revision, because it declares itself.
 
     `event_types` and `topics` are lists of names, or "all". An option that is not set leaves the stored one alone.
 
@@ -41,3 +49,7 @@ def unsubscribe(consumer: str) -> None:
     The database refuses an unknown consumer with the SQLSTATE PB011.
     """
     op.execute(unsubscribe_statement(op.get_context().dialect.name, consumer))
+
+
+def _execute(statement: str) -> None:
+    op.execute(text(statement.replace(":", r"\:")))  # SQLAlchemy would read a colon as a parameter

@@ -10,10 +10,12 @@ from postbox._dialects import require_postgres
 from postbox._event import Event, ReceivedEvent, TypedEvent
 from postbox._executor import Executor, run_blocking
 from postbox._test_relay import COLUMNS, Relay
-from postbox._test_transaction import AnyWorker, run_handler
+from postbox._test_transaction import run_handler
+from postbox._test_warnings import AnyWorker
 from postbox._transaction import AsyncTransaction, Pending, Transaction, attach, call_async
 from postbox._worker.api import AsyncWorker, Worker
 from postbox._worker.carrier import unwrapped
+from postbox._worker.consumer import is_consumer
 from postbox._worker.lease import EVENT_COLUMNS, event_of
 
 __all__ = ["AsyncTestRelay", "TestRelay", "handle", "handle_async", "published", "published_async"]
@@ -43,8 +45,9 @@ def published_async(tx: AsyncTransaction, *, schema: str = "postbox") -> Corouti
 def handle(worker: Worker[_Tx], tx: _Tx, event: Event | TypedEvent | ReceivedEvent) -> None:
     """Runs the worker's middleware and handler for the event in `tx`, after a round trip through JSON.
 
-    `tx` may be a mock. The handler's exceptions reach you. With a strict worker, `NotInTransaction` means that it has
-    ended the transaction, or has swallowed an error that aborted it.
+    `tx` may be a mock. The handler's exceptions reach you. With a `Consumer` or a strict worker,
+    `NotInTransaction` means that the handler has ended the transaction, or has swallowed an error that aborted it.
+    A `Consumer` ignores a type without a handler, as it does in production.
     """
     run_blocking(_handle(worker, tx, event))
 
@@ -65,6 +68,9 @@ class TestRelay:
 
     Each handler runs in a savepoint of `tx`, or in a transaction of its own if `tx` has none. `schema` defaults to the
     first worker's.
+
+    A `Consumer` ignores and fails the same events as in production. A `Worker` skips the types that it has no handler
+    for, and logs a warning if they would fail in production.
     """
 
     __test__ = False  # for pytest
@@ -107,7 +113,11 @@ class AsyncTestRelay:
 
 
 async def _handle(worker: AnyWorker, tx: Any, event: Event | TypedEvent | ReceivedEvent) -> None:
-    await unwrapped(run_handler(worker, tx, _received(event), worker._settings.strict))
+    received = _received(event)
+    if is_consumer(worker) and not worker._handlers.takes(received.event_type):
+        return
+
+    await unwrapped(run_handler(worker, tx, received, worker._settings.strict))
 
 
 async def _published(db: Executor, schema: str) -> list[ReceivedEvent]:

@@ -23,9 +23,9 @@ Tx = TypeVar("Tx")
 E = TypeVar("E", bound=TypedEvent)
 Result = TypeVar("Result")
 
-_POLL_INTERVAL = timedelta(milliseconds=500)
-_STATEMENT_TIMEOUT = timedelta(seconds=30)
-_WARN_AFTER = timedelta(seconds=60)
+POLL_INTERVAL = timedelta(milliseconds=500)
+STATEMENT_TIMEOUT = timedelta(seconds=30)
+WARN_AFTER = timedelta(seconds=60)
 
 
 class _Worker(Generic[Tx, Result]):
@@ -93,8 +93,8 @@ class _Worker(Generic[Tx, Result]):
     def fallback(self, handler: Callable[[Tx, ReceivedEvent], Result]) -> Callable[[Tx, ReceivedEvent], Result]:
         """A decorator that registers the handler of all other event types.
 
-        Without one, they fail and become dead, unless the worker has `declare=True`. It never gets an unknown version
-        of a type that has a handler.
+        Without one, a `Consumer` ignores those types. In a `Worker` without `declare=True`, they fail and become dead.
+        The fallback never gets an unknown version of a type that has a handler.
         """
         self._add(None, Handler(handler))
         return handler
@@ -153,15 +153,8 @@ class _Worker(Generic[Tx, Result]):
 class Worker(_Worker[Tx, None]):
     """Applies the events in a consumer's receive queue, each once and in order per aggregate.
 
-        worker = postbox.Worker(postbox.psycopg.database(url), "billing", declare=True)
-
-        @worker.on(OrderPlaced)
-        def bill(tx: psycopg.Connection, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
-            tx.execute("INSERT INTO invoices VALUES (%s, %s)", [order.id, order.total])
-
-        worker.run(signals=True)
-
-    Run any number of workers, in any number of processes.
+    New code uses `Consumer`, which has the same methods and safer defaults. `Worker` is for a consumer that is declared
+    elsewhere, such as in a migration. Run any number of workers, in any number of processes.
     """
 
     def __init__(
@@ -175,13 +168,13 @@ class Worker(_Worker[Tx, None]):
         schema: str = "postbox",
         concurrency: int = 1,
         batch: int = 1,
-        poll_interval: timedelta = _POLL_INTERVAL,
+        poll_interval: timedelta = POLL_INTERVAL,
         listen: bool = True,
         own_session: bool = False,
         name: str | None = None,
         timeout: timedelta | None = None,
-        statement_timeout: timedelta = _STATEMENT_TIMEOUT,
-        warn_after: timedelta = _WARN_AFTER,
+        statement_timeout: timedelta = STATEMENT_TIMEOUT,
+        warn_after: timedelta = WARN_AFTER,
         shutdown_timeout: timedelta | None = None,
     ) -> None:
         """The constructor does not connect.
@@ -262,13 +255,13 @@ class AsyncWorker(_Worker[Tx, Awaitable[None]]):
         schema: str = "postbox",
         concurrency: int = 1,
         batch: int = 1,
-        poll_interval: timedelta = _POLL_INTERVAL,
+        poll_interval: timedelta = POLL_INTERVAL,
         listen: bool = True,
         own_session: bool = False,
         name: str | None = None,
         timeout: timedelta | None = None,
-        statement_timeout: timedelta = _STATEMENT_TIMEOUT,
-        warn_after: timedelta = _WARN_AFTER,
+        statement_timeout: timedelta = STATEMENT_TIMEOUT,
+        warn_after: timedelta = WARN_AFTER,
         shutdown_timeout: timedelta | None = None,
     ) -> None:
         """See `Worker`."""

@@ -171,6 +171,7 @@ class Dispatcher:
 
     def _request(self, now: float) -> Request:
         run = self._run
+        run.held.concurrency = run.lines.concurrency
         wanted = self._wanted()
 
         slow = {}
@@ -179,6 +180,7 @@ class Dispatcher:
             slow = {lease: found for lease, found in run.running.items() if now - found.started_at >= _CHECK_FROM_S}
 
         return Request(
+            concurrency=run.held.concurrency,
             held=run.held.to_json(now),
             leases_max=wanted,
             has_room=run.held.has_room,

@@ -32,6 +32,7 @@ class Handlers:
         self._handlers: dict[Key, Handler] = {}
         # Each function, and whether it needs a transaction.
         self._middleware: list[tuple[Callable[..., Any], bool]] = []
+        self.has_any_with_transaction = False
         self.has_any_without_transaction = False
 
     def add(self, key: Key, handler: Handler) -> None:
@@ -40,6 +41,7 @@ class Handlers:
 
         self._check_kind(handler.function)
         self._handlers[key] = handler
+        self.has_any_with_transaction |= handler.has_transaction
         self.has_any_without_transaction |= not handler.has_transaction
 
     def add_middleware(self, middleware: Callable[..., Any], needs_transaction: bool = True) -> None:
@@ -53,9 +55,13 @@ class Handlers:
     def event_types(self) -> Names:
         return "all" if None in self._handlers else [key[0] for key in self._handlers if key]
 
+    def takes(self, event_type: str) -> bool:
+        """Whether a worker that declares its consumer gets events of this type."""
+        return any(key is None or key[0] == event_type for key in self._handlers)
+
     def _check_kind(self, function: object) -> None:
         if inspect.iscoroutinefunction(function) and not self._is_async:
-            raise TypeError("Worker cannot run an async handler; hint: use AsyncWorker")
+            raise TypeError("Worker cannot run an async handler; hint: use AsyncWorker or AsyncConsumer")
 
     async def handle(self, tx: Any, event: ReceivedEvent) -> None:
         """May raise the handler's error in a `Carrier`, which the caller removes outside its context managers."""
@@ -83,12 +89,16 @@ class Handlers:
         if found is None and not any(key and key[0] == event.event_type for key in self._handlers):
             found = self._handlers.get(None)
 
-        if found is None:
-            raise Unhandled(
-                f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: register one, or "
-                "ignore other types with the worker's option `declare=True`, and retry the event if it is dead"
-            )
-        return found
+        if found is not None:
+            return found
+
+        hint = "register one"
+        if not self.takes(event.event_type):
+            hint += ", or ignore other types with the worker's option `declare=True`"
+        raise Unhandled(
+            f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: {hint}, and retry the "
+            "event if it is dead"
+        )
 
     async def _around(self, middleware: Callable[..., Any], inner: _Call) -> None:
         """Middleware may skip the handler or replace its error. It cannot make a failed handler succeed."""

@@ -15,7 +15,7 @@ _AHEAD_MAX = 64
 
 class Held:
     def __init__(self, concurrency: int) -> None:
-        self._concurrency = concurrency
+        self.concurrency = concurrency
         self._waiting: deque[tuple[Lease, float]] = deque()
         self._started_at: dict[str, float] = {}
         self._finished_at: deque[float] = deque(maxlen=_AHEAD_MAX)
@@ -29,13 +29,13 @@ class Held:
 
     @property
     def has_room(self) -> bool:
-        return len(self) < self._concurrency
+        return len(self) < self.concurrency
 
     def add(self, leases: list[Lease], now: float) -> None:
         self._waiting.extend((lease, now) for lease in leases)
 
     def start_next(self, now: float) -> Lease | None:
-        if not self._waiting or len(self._started_at) >= self._concurrency:
+        if not self._waiting or len(self._started_at) >= self.concurrency:
             return None
 
         lease, _ = self._waiting.popleft()
@@ -60,7 +60,9 @@ class Held:
         allowance = sum(now - finished_at <= _WINDOW_S for finished_at in self._finished_at)
         if len(self._waiting) * 2 > allowance:
             return 0
-        return min(self._concurrency + allowance - len(self), TAKE_MAX)
+
+        room = self.concurrency + allowance - len(self)  # negative if the concurrency was just lowered
+        return min(max(room, 0), TAKE_MAX)
 
     def to_json(self, now: float) -> str:
         running = {lease_id: int((now - started_at) * 1000) for lease_id, started_at in self._started_at.items()}

@@ -57,10 +57,13 @@ class Line:
 
 
 class Lines:
-    def __init__(self, database: Database[Any] | AsyncDatabase[Any], settings: Settings) -> None:
+    def __init__(self, database: Database[Any] | AsyncDatabase[Any], settings: Settings, needs_turns: bool) -> None:
+        """`needs_turns` says whether any of the worker's handlers has a transaction."""
         self._database = database
         self._timeout_s = settings.statement_timeout_s
         self._concurrency = settings.concurrency
+        self._fits_pool = settings.fits_pool
+        self._needs_turns = needs_turns
         self._all: list[Line] = []
         self._free_slots: list[Line] = []
         self._closing: set[asyncio.Future[None]] = set()
@@ -75,6 +78,13 @@ class Lines:
         self.dispatcher = self._new_line()
         # Stores the failures of all handlers without a transaction.
         self.recorder = self._new_line()
+
+    @property
+    def concurrency(self) -> int:
+        """The number of slots. A consumer's default shrinks to its share of the pool."""
+        if self._fits_pool and self._needs_turns and self.turns:
+            return min(self._concurrency, self.turns.share)
+        return self._concurrency
 
     def _new_line(self) -> Line:
         self._all.append(Line(self._database, self._timeout_s))
@@ -114,7 +124,7 @@ class Lines:
             yield ticket.done()
 
     def _check_size(self, turns: Turns) -> None:
-        if turns.demand >= turns.pool.size and not self._has_warned:
+        if turns.demand >= turns.pool.size and not self._has_warned and not self._fits_pool:
             self._has_warned = True
             logging.getLogger("postbox").warning(
                 "handlers or heartbeats wait for a pool of %d; hint: allow at least %d connections, and one more than "
@@ -166,7 +176,15 @@ class Lines:
 
         if not line.borrowed.is_open:
             await self._open(line)
-        self.turns = turns_of(line.link.pool) if line.link.pool else None
+        self._join(turns_of(line.link.pool) if line.link.pool else None)
+
+    def _join(self, turns: Turns | None) -> None:
+        if self.turns and self.turns is not turns:
+            self.turns.workers.discard(self)
+        if turns and self._needs_turns:
+            turns.workers.add(self)
+
+        self.turns = turns
 
     async def _open(self, line: Line) -> None:
         deadline = time.monotonic() + self._timeout_s
@@ -220,6 +238,8 @@ class Lines:
             self._close(line)
 
     async def close(self, timeout_s: float) -> None:
+        self._join(None)
+
         for line in self._all:
             if line.borrowed.is_open:
                 self._close(line)

@@ -28,6 +28,7 @@ _BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = 
 
 @dataclass(frozen=True)
 class Request:
+    concurrency: int
     held: str
     leases_max: int
     has_room: bool
@@ -93,7 +94,7 @@ class Queue:
     def _arguments(self, request: Request) -> list[object]:
         settings = self._settings
         identity = [settings.consumer, self._worker, self._name]
-        return [*identity, settings.concurrency, request.held, request.leases_max, settings.batch]
+        return [*identity, request.concurrency, request.held, request.leases_max, settings.batch]
 
     def _leases(self, wire: Wire, rows: Rows) -> list[Lease]:
         return leases_of(json.loads(rows[0][0]) if wire.dialect == "postgres" else named(rows))

@@ -41,7 +41,7 @@ class Run:
         self.settings = settings
         self.handlers = handlers
         self.queue = CompatibleQueue(settings, handlers)
-        self.lines = Lines(database, settings)
+        self.lines = Lines(database, settings, handlers.has_any_with_transaction)
         self.held = Held(settings.concurrency)
         self.failure_log = FailureLog(settings.consumer)
         self.attempts: set[asyncio.Task[None]] = set()

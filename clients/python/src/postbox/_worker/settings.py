@@ -28,6 +28,8 @@ class Settings:
     statement_timeout_s: float
     warn_after_s: float
     shutdown_timeout_s: float | None
+    # Whether `concurrency` is only an upper limit, which a small pool lowers without a warning.
+    fits_pool: bool = False
 
     def __post_init__(self) -> None:
         if self.retry is not None and not self.declare:

@@ -30,10 +30,17 @@ class Turns:
         # In order of arrival. The first `_limit` have their turn.
         self._tickets: list[Future[None]] = []
         self._listeners: list[Callable[[], None]] = []
+        # The running workers whose handlers need connections.
+        self.workers: set[object] = set()
 
     @property
     def _limit(self) -> int:
         return max(self.pool.size - 1, 1)
+
+    @property
+    def share(self) -> int:
+        """The number of turns that each worker can use without making another wait."""
+        return max(self._limit // max(len(self.workers), 1), 1)
 
     @property
     def demand(self) -> int:

@@ -8,17 +8,40 @@ from django.db.migrations.state import ProjectState
 from django.db.migrations.writer import MigrationWriter
 
 from postbox._declaration import Names, RetryPolicy
-from postbox._schema import Part, migration_statement, subscribe_statement, unsubscribe_statement
+from postbox._schema import Part, migration_statement, setup_statement, subscribe_statement, unsubscribe_statement
 from postbox.django._link import database
 from postbox.django._views import idempotent
 
-__all__ = ["Install", "Subscribe", "database", "idempotent"]
+__all__ = ["Install", "Setup", "Subscribe", "database", "idempotent"]
+
+
+class Setup(Operation):
+    """A migration operation that installs or upgrades the outbox and the queue on PostgreSQL, with commit order on.
+
+        operations = [postbox.django.Setup()]
+
+    It installs the version that comes with this library, and is safe to run again. It cannot be reversed.
+    """
+
+    reversible = False
+
+    def state_forwards(self, app_label: str, state: ProjectState) -> None:
+        pass
+
+    def database_forwards(
+        self, app_label: str, schema_editor: BaseDatabaseSchemaEditor, from_state: ProjectState, to_state: ProjectState
+    ) -> None:
+        if router.allow_migrate(schema_editor.connection.alias, app_label):
+            schema_editor.execute(setup_statement(schema_editor.connection.vendor), params=None)
+
+    def describe(self) -> str:
+        return "Set up postbox"
 
 
 class Install(Operation):
     """A migration operation that installs or upgrades parts of the schema `postbox` on PostgreSQL.
 
-        operations = [postbox.django.Install("outbox", "requests")]
+        operations = [postbox.django.Setup(), postbox.django.Install("requests")]
 
     It installs the version that comes with this library, and is safe to run again. It cannot be reversed.
     """
@@ -45,7 +68,7 @@ class Install(Operation):
 class Subscribe(Operation):
     """A migration operation that subscribes a consumer on PostgreSQL.
 
-        operations = [postbox.django.Install("outbox", "queue"), postbox.django.Subscribe("billing")]
+    A `Consumer` needs no such operation, because it declares itself.
 
     A relay without a sink then delivers every later event to the consumer's queue. The operation is safe to run again.
     The database refuses an invalid name, such as `main`, with the SQLSTATE PB012.

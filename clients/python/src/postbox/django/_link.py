@@ -121,10 +121,7 @@ class _WorkerLink(_Link):
     def around_handler(self) -> Iterator[None]:
         self._clean_other_aliases()
         try:
-            with ExitStack() as stack:
-                for other in connections.all():
-                    if other is not self.connection and _address(other) == _address(self.connection):
-                        stack.enter_context(other.execute_wrapper(_notice_write))
+            with watching_other_aliases(self.connection.alias):
                 yield
         finally:
             self._clean_other_aliases()
@@ -155,6 +152,18 @@ class _WorkerLink(_Link):
     async def discard(self) -> None:
         private("django", self.connection, "inc_thread_sharing")()  # a cancelled handler still occupies its thread
         await super().discard()
+
+
+@contextmanager
+def watching_other_aliases(alias: str) -> Iterator[None]:
+    """Notices a handler's writes through the other aliases of the same database."""
+    own = connections[alias]
+
+    with ExitStack() as stack:
+        for other in connections.all():
+            if other is not own and _address(other) == _address(own):
+                stack.enter_context(other.execute_wrapper(_notice_write))
+        yield
 
 
 def _address(connection: BaseDatabaseWrapper) -> list[object]:
