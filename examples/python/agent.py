@@ -28,7 +28,7 @@ CREATE TABLE IF NOT EXISTS actions (
 pool = AsyncConnectionPool(os.environ.get("DATABASE_URL", "postgres://localhost/shop"), max_size=10, open=False)
 database = postbox.psycopg.async_database(pool.connection)
 outbox = postbox.AsyncOutbox()
-worker = postbox.AsyncWorker(database, "agent", concurrency=4)  # each running step keeps a transaction open
+consumer = postbox.AsyncConsumer(database, "agent", concurrency=4)  # each running step keeps a transaction open
 app = FastAPI()
 app.add_middleware(IdempotencyMiddleware, database=database, routes={"POST /runs": "run.begin"})
 
@@ -58,7 +58,7 @@ async def call_model(step: str, goal: str, budget: int, *, idempotency_key: str)
     return f"{step}: done", budget if step == "act" else 0
 
 
-@worker.on(StepDue)
+@consumer.on(StepDue)
 async def work(tx: AsyncConnection, due: StepDue, event: postbox.ReceivedEvent) -> None:
     run = await (await tx.execute("SELECT goal, budget FROM runs WHERE id = %s", [due.run_id])).fetchone()
     if run is None:
@@ -70,16 +70,11 @@ async def work(tx: AsyncConnection, due: StepDue, event: postbox.ReceivedEvent) 
         await outbox.publish(tx, StepDue(due.run_id, step))
 
 
-@worker.fallback
-async def ignore_other_types(tx: AsyncConnection, event: postbox.ReceivedEvent) -> None:
-    """Without a fallback, they would fail and become dead."""
-
-
 async def main() -> None:
     async with pool, asyncio.TaskGroup() as tasks:
         async with pool.connection() as connection:
             await connection.execute(TABLES)
-        tasks.create_task(worker.run())
+        tasks.create_task(consumer.run())
         await uvicorn.Server(uvicorn.Config(app, port=int(os.environ.get("PORT", "8080")))).serve()
 
 

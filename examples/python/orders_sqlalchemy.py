@@ -1,4 +1,4 @@
-"""An order service on SQLAlchemy: POST /orders places an order, and a worker totals what each customer has spent.
+"""An order service on SQLAlchemy: POST /orders places an order, and a consumer totals each customer's spending.
 
 If you kill and restart it at any moment, no order is lost, and none is placed or billed twice.
 """
@@ -20,7 +20,7 @@ url = make_url(os.environ.get("DATABASE_URL", "postgres://localhost/shop"))
 engine = create_engine(url.set(drivername="postgresql+psycopg"))
 database = postbox.sqlalchemy.database(sessionmaker(engine))
 outbox = postbox.Outbox()
-worker = postbox.Worker(database, "billing")
+consumer = postbox.Consumer(database, "billing")
 app = FastAPI()
 app.add_middleware(IdempotencyMiddleware, database=database, routes={"POST /orders": "order.place"})
 
@@ -65,16 +65,11 @@ def place(new: NewOrder, request: Request) -> dict[str, str]:
     return {"order": str(order.id)}
 
 
-@worker.on(OrderPlaced)
+@consumer.on(OrderPlaced)
 def bill(session: Session, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
     """Commits together with the record that its event is applied."""
     add = insert(Spent).values(customer=order.customer, total=order.total)
     session.execute(add.on_conflict_do_update(index_elements=["customer"], set_={"total": Spent.total + order.total}))
-
-
-@worker.fallback
-def ignore_other_types(session: Session, event: postbox.ReceivedEvent) -> None:
-    """Without a fallback, they would fail and become dead."""
 
 
 if __name__ == "__main__":
@@ -82,4 +77,4 @@ if __name__ == "__main__":
     config = uvicorn.Config(app, port=int(os.environ.get("PORT", "8080")))
     sockets = [config.bind_socket()]  # in the main thread, so that a port in use ends the process
     Thread(target=uvicorn.Server(config).run, args=[sockets], daemon=True).start()
-    worker.run(signals=True)
+    consumer.run()

@@ -6,7 +6,7 @@ import postbox.psycopg
 import psycopg
 
 database = postbox.psycopg.database(os.environ["DATABASE_URL"])
-worker = postbox.Worker(database, "reports", declare=True, strict=True)
+consumer = postbox.Consumer(database, "reports")
 outbox = postbox.Outbox()
 
 
@@ -18,10 +18,10 @@ def publish_last_night(tx: psycopg.Connection, now: datetime) -> None:
     outbox.publish(tx, postbox.Event("report", night, "report.due", {}, event_id=event_id))
 
 
-@worker.on("report.due")
+@consumer.on("report.due")
 def write_report(tx: psycopg.Connection, event: postbox.ReceivedEvent) -> None:
     tx.execute("INSERT INTO reports (night, orders) SELECT %s, count(*) FROM orders", [event.aggregate_id])
 
 
 if __name__ == "__main__":
-    worker.run(signals=True)
+    consumer.run()

@@ -5,7 +5,7 @@ import postbox.psycopg
 import psycopg
 
 database = postbox.psycopg.database(os.environ["DATABASE_URL"])
-worker = postbox.Worker(database, "timeouts", declare=True, strict=True)
+consumer = postbox.Consumer(database, "timeouts")
 outbox = postbox.Outbox()
 
 
@@ -19,7 +19,7 @@ def pay(tx: psycopg.Connection, order: str) -> bool:
     return settle(tx, order, "paid")
 
 
-@worker.on("order.payment_due")
+@consumer.on("order.payment_due")
 def cancel_if_unpaid(tx: psycopg.Connection, event: postbox.ReceivedEvent) -> None:
     settle(tx, event.aggregate_id, "cancelled")
 
@@ -34,4 +34,4 @@ def settle(tx: psycopg.Connection, order: str, state: str) -> bool:
 
 
 if __name__ == "__main__":
-    worker.run(signals=True)
+    consumer.run()

@@ -4,13 +4,13 @@ from sqlalchemy.orm import Session
 from models import Invoice, sessions
 from orders import OrderPlaced
 
-worker = postbox.Worker(postbox.sqlalchemy.database(sessions), "billing", strict=True, declare=True)
+consumer = postbox.Consumer(postbox.sqlalchemy.database(sessions), "billing")
 
 
-@worker.on(OrderPlaced)
+@consumer.on(OrderPlaced)
 def bill(session: Session, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
     session.add(Invoice(order_id=order.id, total=order.total))
 
 
 if __name__ == "__main__":
-    worker.run(signals=True)
+    consumer.run()

@@ -1,7 +1,7 @@
 import pytest
 from postbox.testing import TestRelay, published
 
-from billing import worker
+from billing import consumer
 from models import Invoice, sessions
 from orders import OrderPlaced, place_order
 
@@ -20,7 +20,7 @@ def test_placing_an_order_publishes_an_event(session):
 
 
 def test_a_placed_order_is_billed(session):
-    relay = TestRelay(session, worker)
+    relay = TestRelay(session, consumer)
     order = place_order(session, "ann", 10)
     relay.drain()
     assert session.get_one(Invoice, order.id).total == 10

@@ -2,7 +2,7 @@ from django.db import connection, transaction
 from django.test import TestCase
 from postbox.testing import TestRelay, published
 
-from shop.billing import worker
+from shop.billing import consumer
 from shop.models import Invoice
 from shop.orders import OrderPlaced, place_order
 
@@ -14,7 +14,7 @@ class OrderTests(TestCase):
         self.assertEqual(event.typed(OrderPlaced), OrderPlaced(order.pk, "ann", 10))
 
     def test_a_placed_order_is_billed(self):
-        relay = TestRelay(connection, worker)
+        relay = TestRelay(connection, consumer)
         order = place_order("ann", 10)
         relay.drain()
         self.assertEqual(Invoice.objects.get(order_id=order.pk).total, 10)

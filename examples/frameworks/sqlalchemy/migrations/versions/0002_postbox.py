@@ -5,9 +5,4 @@ down_revision = "0001"
 
 
 def upgrade() -> None:
-    postbox.alembic.install("outbox", "queue")
-    postbox.alembic.subscribe("billing")
-
-
-def downgrade() -> None:
-    postbox.alembic.unsubscribe("billing")
+    postbox.alembic.setup()
