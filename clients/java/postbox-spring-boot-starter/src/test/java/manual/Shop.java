@@ -3,11 +3,9 @@ package manual;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
-import java.time.Duration;
 import java.util.Base64;
 import java.util.Map;
 import java.util.concurrent.Callable;
-import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
@@ -25,10 +23,8 @@ import postbox.BadSignatureException;
 import postbox.IdempotencyFilter;
 import postbox.Message;
 import postbox.Postbox;
-import postbox.RetryLaterException;
 import postbox.Transactions;
 import postbox.WebhookVerifier;
-import postbox.spring.PostboxHandler;
 import postbox.spring.PostboxTemplate;
 
 /** The Spring examples of the library's page, and some routes that the filter must refuse or hold back. */
@@ -36,7 +32,6 @@ import postbox.spring.PostboxTemplate;
 @RestController
 class Shop {
     static final byte[] WEBHOOK_KEY = new byte[32];
-    static final Map<String, String> MAILS = new ConcurrentHashMap<>();
 
     @Autowired Invoices invoices;
     @Autowired PostboxTemplate postbox;
@@ -47,27 +42,6 @@ class Shop {
     @Transactional
     public void place(long id, long total) {
         postbox.publish(new OrderPlaced(id, total));
-    }
-
-    @PostboxHandler(consumer = "billing")
-    public void bill(OrderPlaced order, Message message) {
-        if (!isTaxServiceUp(order)) {
-            throw new RetryLaterException(Duration.ofSeconds(30), "the tax service is down");
-        }
-        invoices.save(new Invoice(order.id(), order.total()));
-    }
-
-    @PostboxHandler(consumer = "billing", type = "order.deleted")
-    public void cancel(Message message) {
-        invoices.deleteById(Long.valueOf(message.aggregateId()));
-    }
-
-    @PostboxHandler(consumer = "billing", fallback = true)
-    public void ignore(Message message) {}
-
-    @PostboxHandler(consumer = "mail", withoutTransaction = true)
-    public void confirm(OrderPlaced order, Message message) {
-        sendMail("Thank you for order " + order.id(), message.eventId());
     }
 
     @PostMapping("/hooks/postbox")
@@ -123,13 +97,5 @@ class Shop {
     public byte[] large() {
         place(1, 1);
         return new byte[3 << 20];
-    }
-
-    private static void sendMail(String text, String idempotencyKey) {
-        MAILS.put(idempotencyKey, text);
-    }
-
-    private static boolean isTaxServiceUp(OrderPlaced order) {
-        return order.total() >= 0;
     }
 }

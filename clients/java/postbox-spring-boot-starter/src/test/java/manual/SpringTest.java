@@ -39,7 +39,8 @@ import testkit.TestDatabase;
 /** Runs the page's Spring examples in a whole application with JPA. */
 @SpringBootTest(
     webEnvironment = SpringBootTest.WebEnvironment.RANDOM_PORT,
-    properties = {"server.address=127.0.0.1", "spring.main.banner-mode=off", "postbox.strict=true"})
+    properties = {"server.address=127.0.0.1", "spring.main.banner-mode=off", "postbox.strict=true",
+        "postbox.worker.retry.billing.attempts-max=1"})
 @DirtiesContext
 @NeedsDatabase
 class SpringTest {
@@ -93,7 +94,7 @@ class SpringTest {
 
         String eventId = relay.drain().get(0).eventId();
         assertThat(column("SELECT order_id FROM invoices")).containsExactly("43");
-        assertThat(Shop.MAILS).containsEntry(eventId, "Thank you for order 43");
+        assertThat(Mail.SENT).containsEntry(eventId, "Thank you for order 43");
     }
 
     @Test
@@ -139,6 +140,9 @@ class SpringTest {
     @Test
     void aRepositoryJoinsTheWorkersTransaction() {
         TestDatabase.enqueue("billing", "order.placed", "{\"id\": 1, \"total\": 10}");
+        // Each event has an aggregate of its own, so the deletion below could overtake this invoice.
+        TestDatabase.eventually(() -> assertThat(column("SELECT order_id FROM invoices")).containsExactly("1"));
+
         TestDatabase.enqueue("billing", "order.placed", "{\"id\": 2, \"total\": -1}");
         TestDatabase.enqueue("billing", "order.viewed", "{}");
         TestDatabase.enqueue("billing", "order.placed", "{\"id\": 3, \"total\": 10}");

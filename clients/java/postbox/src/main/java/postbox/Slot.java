@@ -68,9 +68,10 @@ final class Slot {
             return true;
         }
 
-        // A listening dispatcher gives way at once, which is no reason to warn. Neither is a concurrency that nobody set.
-        boolean mayWarn = !worker.settings.sharesPool();
+        // A listening dispatcher gives way at once, which is no reason to warn.
         Stopwatch waiting = Stopwatch.start();
+        boolean mayWarn = !worker.settings.sharesPool(); // the hint is only for a concurrency that the user has set
+
         while (!worker.pool.awaitTurn(this, TICK)) {
             if (worker.isCancelling || worker.stopping.isDone() && lease.isGuarded()) {
                 return false;

@@ -147,6 +147,21 @@ class DeclareTest {
         }
 
         @Test
+        void aConsumerIgnoresOtherTypesAndStoresItsDefaults() throws Exception {
+            execute(PLACE_AND_PAY);
+            AtomicReference<String> concurrency = new AtomicReference<>();
+            Handlers handlers =
+                onPaid((tx, message) -> concurrency.set(value("SELECT concurrency FROM @queue_worker")));
+
+            Postbox.create().withSchema(schema).consumer(database, "mail", handlers).runUntilEmpty();
+
+            assertThat(concurrency).hasValue("8");
+            assertThat(value("SELECT count(*) FROM @queue WHERE error IS NOT NULL")).isEqualTo("0");
+            assertThat(optionsOf(value("SELECT options FROM @queue_declaration")))
+                .isEqualTo(optionsOf("{\"event_types\": [\"order.paid\"], \"attempts_max\": 300}"));
+        }
+
+        @Test
         void aFallbackDeclaresAllTypes() throws Exception {
             worker(onPaid(SUCCEED).fallback(SUCCEED)).declare().start().close();
             assertThat(optionsOf(value("SELECT options FROM @queue_declaration")))

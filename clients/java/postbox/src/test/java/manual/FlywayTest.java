@@ -1,15 +1,16 @@
 package manual;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import java.sql.SQLException;
-import java.util.Map;
 import java.util.UUID;
 import javax.sql.DataSource;
 import org.flywaydb.core.Flyway;
 import org.junit.jupiter.api.Test;
 import org.springframework.jdbc.core.simple.JdbcClient;
 import postbox.Postbox;
+import postbox.Schema;
 import postbox.Transactions;
 import testkit.NeedsDatabase;
 import testkit.TestServer;
@@ -18,20 +19,30 @@ import testkit.TestServer;
 @NeedsDatabase
 class FlywayTest {
     @Test
-    void theMigrationInstallsEveryPart() throws SQLException {
+    void theSetupTurnsCommitOrderOnAndCanRunAgain() throws SQLException {
         DataSource database = TestServer.createDatabase();
         Flyway.configure().dataSource(database).load().migrate();
+
+        JdbcClient jdbc = JdbcClient.create(database);
+        assertThat(jdbc.sql("SELECT postbox.commit_order()").query(Boolean.class).single()).isTrue();
+        Transactions.of(database).run(tx -> tx.createStatement().execute(Schema.setup("postgres")));
+        assertThat(jdbc.sql("SELECT postbox.commit_order()").query(Boolean.class).single()).isTrue();
 
         Postbox postbox = Postbox.create();
         boolean isNew = Transactions.of(database).run(tx -> {
             UUID id = postbox.publish(tx, new OrderPlaced(42, 10));
-            postbox.audit(tx, "order", "42", "placed", Map.of());
             return postbox.once(tx, "hooks", id.toString());
         });
         assertThat(isNew).isTrue();
 
         String routines = "SELECT routine_name FROM information_schema.routines WHERE routine_schema = 'postbox'";
-        assertThat(JdbcClient.create(database).sql(routines).query(String.class).list())
-            .contains("subscribe", "begin_request");
+        assertThat(jdbc.sql(routines).query(String.class).list()).contains("declare_consumer");
+    }
+
+    @Test
+    void theSetupOfMySqlHasNoCommitOrderAndSqliteHasNoSetup() {
+        assertThat(Schema.setup("mysql"))
+            .isEqualTo(Schema.sql("mysql", "outbox") + "\n" + Schema.sql("mysql", "queue"));
+        assertThatThrownBy(() -> Schema.setup("sqlite")).hasMessageContaining("has no queue");
     }
 }

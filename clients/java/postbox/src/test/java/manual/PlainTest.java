@@ -6,13 +6,12 @@ import static testkit.TestDatabase.column;
 import java.sql.Connection;
 import java.sql.PreparedStatement;
 import java.sql.SQLException;
-import java.time.Duration;
+import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import postbox.Handlers;
 import postbox.Postbox;
 import postbox.Transactions;
-import postbox.Worker;
 import testkit.NeedsDatabase;
 import testkit.TestDatabase;
 
@@ -22,11 +21,25 @@ class PlainTest {
     private final DataSource dataSource = TestDatabase.POOL;
 
     @Test
-    void anOrderIsPublishedAndHandled() throws SQLException {
+    void anOrderIsPublishedAndHandled() throws InterruptedException {
         TestDatabase.clear();
-        TestDatabase.register("ledger");
+        Thread program = new Thread(new FutureTask<>(this::placeAndBill));
+        program.start();
 
-        Postbox postbox = Postbox.create().withStrict(true);
+        try {
+            String consumers = "SELECT consumer FROM postbox.queue_consumer";
+            TestDatabase.eventually(() -> assertThat(column(consumers)).contains("ledger"));
+
+            TestDatabase.enqueue("ledger", "order.placed", column("SELECT payload FROM postbox.outbox").get(0));
+            TestDatabase.eventually(() -> assertThat(column("SELECT order_id FROM invoices")).containsExactly("42"));
+        } finally {
+            program.interrupt();
+            program.join();
+        }
+    }
+
+    private Void placeAndBill() throws SQLException, InterruptedException {
+        Postbox postbox = Postbox.create();
 
         Transactions.of(dataSource).run(tx -> {
             insert(tx, "orders", 42, 10);
@@ -35,14 +48,8 @@ class PlainTest {
 
         Handlers handlers = Handlers.create()
             .on(OrderPlaced.class, (tx, order, message) -> insert(tx, "invoices", order.id(), order.total()));
-        Worker worker = postbox.worker(dataSource, "ledger", handlers)
-            .concurrency(4).timeout(Duration.ofSeconds(60)).shutdownTimeout(Duration.ofSeconds(20)).start();
-        Runtime.getRuntime().addShutdownHook(new Thread(worker::close));
-
-        try (worker) {
-            TestDatabase.enqueue("ledger", "order.placed", column("SELECT payload FROM postbox.outbox").get(0));
-            TestDatabase.eventually(() -> assertThat(column("SELECT order_id FROM invoices")).containsExactly("42"));
-        }
+        postbox.consumer(dataSource, "ledger", handlers).run();
+        return null;
     }
 
     private static void insert(Connection tx, String table, long id, long total) throws SQLException {

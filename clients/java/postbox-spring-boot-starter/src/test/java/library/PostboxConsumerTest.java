@@ -1,0 +1,204 @@
+package library;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatCode;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+import static testkit.TestDatabase.JDBC;
+import static testkit.TestDatabase.POOL;
+import static testkit.TestDatabase.column;
+
+import java.util.List;
+import java.util.UUID;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.params.ParameterizedTest;
+import org.junit.jupiter.params.provider.ValueSource;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.autoconfigure.jdbc.DataSourceTransactionManagerAutoConfiguration;
+import org.springframework.boot.autoconfigure.transaction.TransactionAutoConfiguration;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.Isolation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionTemplate;
+import postbox.Event;
+import postbox.Message;
+import postbox.TestRelay;
+import postbox.spring.PostboxAutoConfiguration;
+import postbox.spring.PostboxConsumer;
+import postbox.spring.PostboxHandler;
+import postbox.spring.PostboxTemplate;
+import postbox.spring.PostboxTestTemplate;
+import postbox.spring.PostboxWorkers;
+import testkit.NeedsDatabase;
+import testkit.TestDatabase;
+import testkit.TestLog;
+
+/** A {@code @PostboxConsumer} is safe without any property, and leaves the plain workers as they are. */
+@NeedsDatabase
+class PostboxConsumerTest {
+    private static final Event VIEWED = Event.of("order", "1", "order.viewed");
+    private static final Event PAID = Event.of("order", "1", "order.paid");
+    private static final String STORED = """
+        SELECT concat_ws(' ', c.event_types, c.attempts_max, c.backoff_ms, w.concurrency)
+        FROM postbox.queue_consumer c
+        JOIN postbox.queue_worker w USING (consumer)
+        WHERE consumer = ?""";
+
+    private final String name = UUID.randomUUID().toString();
+
+    @BeforeEach
+    void reset() {
+        TestDatabase.clear();
+    }
+
+    @Test
+    void severalClassesAreOneConsumerBesideAPlainWorker() {
+        TestDatabase.register(name + "_plain");
+
+        application(Billing.class, Beside.class, Plain.class).run(context -> {
+            assertThat(column(STORED, name)).containsExactly("[\"order.paid\", \"order.placed\"] 300 1000 8");
+            assertThat(column(STORED, name + "_plain")).containsExactly("1 0 1");
+
+            TestDatabase.enqueue(name, "order.placed", "{}");
+            TestDatabase.eventually(() -> assertThat(column("SELECT order_id FROM invoices")).containsExactly("1"));
+        });
+        assertThat(column(STORED, name)).isEmpty();
+    }
+
+    @Test
+    void propertiesReplaceSingleDefaults() {
+        application(Billing.class)
+            .withPropertyValues("postbox.worker.concurrency=3", "postbox.worker.retry." + name + ".backoff=2s")
+            .run(context -> assertThat(column(STORED, name)).containsExactly("[\"order.placed\"] 300 2000 3"));
+    }
+
+    @Test
+    void aWriteBesideTheTransactionIsRefused() {
+        TestDatabase.register(name);
+        TestDatabase.enqueue(name, "order.paid", "{}");
+
+        application(Beside.class)
+            .withPropertyValues("postbox.worker.enabled=false", "postbox.worker.retry." + name + ".attempts-max=1")
+            .run(context -> context.getBean(PostboxWorkers.class).runUntilEmpty(name));
+
+        assertThat(TestDatabase.awaitDead(name, 1).get(0)).contains("beside its transaction");
+        assertThat(column("SELECT order_id FROM invoices")).isEmpty();
+    }
+
+    @Test
+    void theTestHelpersFollowTheConsumersRules() {
+        application(Beside.class).withPropertyValues("postbox.worker.enabled=false").run(context -> {
+            PostboxTestTemplate tester = context.getBean(PostboxTestTemplate.class);
+            TestRelay relay = tester.relay();
+
+            context.getBean(TransactionTemplate.class).executeWithoutResult(status -> {
+                status.setRollbackOnly();
+                context.getBean(PostboxTemplate.class).publishAll(List.of(VIEWED, PAID));
+                assertThatThrownBy(relay::drain).hasMessageContaining("beside its transaction");
+
+                assertThatCode(() -> tester.handle(name, VIEWED)).doesNotThrowAnyException();
+                assertThatThrownBy(() -> tester.handle(name, PAID)).hasMessageContaining("beside its transaction");
+            });
+        });
+        assertThat(column("SELECT order_id FROM invoices")).isEmpty();
+    }
+
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void theTestRelayWarnsUnlessAPlainWorkerDeclares(boolean declares) {
+        application(Plain.class)
+            .withPropertyValues("postbox.worker.enabled=false", "postbox.worker.declare=" + declares)
+            .run(context -> {
+                TestRelay relay = context.getBean(PostboxTestTemplate.class).relay();
+                context.getBean(TransactionTemplate.class)
+                    .executeWithoutResult(status -> context.getBean(PostboxTemplate.class).publish(VIEWED));
+
+                try (TestLog log = new TestLog()) {
+                    assertThat(relay.drain()).hasSize(1);
+                    assertThat(log.lines).hasSize(declares ? 0 : 1);
+                }
+            });
+    }
+
+    @Test
+    void anUnclearConsumerFailsTheStart() {
+        assertRefused("it has no consumer", Nameless.class);
+        assertRefused("already names the consumer", NamedTwice.class);
+        assertRefused("has no handler", Empty.class);
+        assertRefused("only some handlers", Billing.class, Outside.class);
+        assertRefused("only some handlers", Outside.class, Billing.class);
+        assertRefused("a different isolation level", TwoLevels.class);
+    }
+
+    private void assertRefused(String problem, Class<?>... beans) {
+        application(beans).run(context -> assertThat(context).getFailure().hasMessageContaining(problem));
+    }
+
+    private ApplicationContextRunner application(Class<?>... beans) {
+        return new ApplicationContextRunner()
+            .withInitializer(context -> context.getBeanFactory().registerSingleton("dataSource", POOL))
+            .withPropertyValues("consumer=" + name)
+            .withUserConfiguration(beans)
+            .withConfiguration(AutoConfigurations.of(DataSourceTransactionManagerAutoConfiguration.class,
+                TransactionAutoConfiguration.class, PostboxAutoConfiguration.class));
+    }
+
+    @PostboxConsumer("${consumer}")
+    static class Billing {
+        @Transactional // so that the bean is a proxy
+        @PostboxHandler(type = "order.placed")
+        public void bill(Message message) {
+            JDBC.sql("INSERT INTO invoices VALUES (1, 1)").update();
+        }
+    }
+
+    @PostboxConsumer("${consumer}")
+    static class Beside {
+        @Autowired PlatformTransactionManager manager;
+
+        @PostboxHandler(type = "order.paid")
+        public void bill(Message message) {
+            var separate = new TransactionTemplate(manager);
+            separate.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
+            separate.executeWithoutResult(status -> JDBC.sql("INSERT INTO invoices VALUES (2, 1)").update());
+        }
+    }
+
+    static class Plain {
+        @PostboxHandler(consumer = "${consumer}_plain", type = "order.placed")
+        public void handle(Message message) {}
+    }
+
+    static class Outside {
+        @PostboxHandler(consumer = "${consumer}", type = "order.paid")
+        public void handle(Message message) {}
+    }
+
+    static class Nameless {
+        @PostboxHandler(type = "order.paid")
+        public void handle(Message message) {}
+    }
+
+    @PostboxConsumer("${consumer}")
+    static class NamedTwice {
+        @PostboxHandler(consumer = "other", type = "order.paid")
+        public void handle(Message message) {}
+    }
+
+    @PostboxConsumer("${consumer}")
+    static class Empty {}
+
+    @PostboxConsumer("${consumer}")
+    static class TwoLevels {
+        @Transactional(isolation = Isolation.SERIALIZABLE)
+        @PostboxHandler(type = "order.placed")
+        public void first(Message message) {}
+
+        @Transactional(isolation = Isolation.REPEATABLE_READ)
+        @PostboxHandler(type = "order.paid")
+        public void second(Message message) {}
+    }
+}
