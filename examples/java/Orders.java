@@ -16,7 +16,7 @@ import org.eclipse.jetty.server.Server;
 import postbox.*;
 
 /**
- * An order service: POST /orders places an order, and a worker totals what each customer has spent.
+ * An order service: POST /orders places an order, and a consumer totals what each customer has spent.
  * If you kill and restart it at any moment, no order is lost, and none is placed or billed twice.
  */
 @SuppressWarnings("serial") // the servlet is never serialized
@@ -72,8 +72,6 @@ public final class Orders extends HttpServlet {
         }
     }
 
-    static void ignoreOtherTypes(Connection tx, Message message) {}
-
     public static void main(String... args) throws Exception {
         var pool = new HikariDataSource();
         pool.setJdbcUrl(System.getenv().getOrDefault("JDBC_URL", "jdbc:postgresql://localhost/shop"));
@@ -88,10 +86,10 @@ public final class Orders extends HttpServlet {
         var server = new Server(new InetSocketAddress("127.0.0.1", port));
         server.setHandler(context);
 
-        var handlers = Handlers.create().on(OrderPlaced.class, Orders::bill).fallback(Orders::ignoreOtherTypes);
-        try (Worker worker = POSTBOX.worker(pool, "billing", handlers).start()) {
+        var handlers = Handlers.create().on(OrderPlaced.class, Orders::bill);
+        try {
             server.start();
-            worker.ended().toCompletableFuture().join();
+            POSTBOX.consumer(pool, "billing", handlers).run();
         } finally {
             server.stop();
         }

@@ -2,9 +2,11 @@ package shop;
 
 import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.stereotype.Service;
+import postbox.spring.PostboxConsumer;
 import postbox.spring.PostboxHandler;
 
 @Service
+@PostboxConsumer("billing")
 public class Billing {
     private final JdbcClient jdbc;
 
@@ -12,7 +14,7 @@ public class Billing {
         this.jdbc = jdbc;
     }
 
-    @PostboxHandler(consumer = "billing")
+    @PostboxHandler
     public void bill(OrderPlaced order) {
         jdbc.sql("INSERT INTO invoices (order_id, total) VALUES (?, ?)").params(order.id(), order.total()).update();
     }

@@ -1,1 +1,0 @@
-SELECT postbox.subscribe('billing');
