@@ -5,8 +5,8 @@
 //	pb := postbox.New(postboxpgx.Driver(pool), nil)
 //	id, err := pb.Publish(ctx, tx, postbox.EventOf(OrderPlaced{ID: 42, Total: 10}))
 //
-// A [Worker] applies the events in a consumer's receive queue. For a consumer loop of your own or a webhook, use
-// [Decode], [Verify] and [Client.Once]. [Client.Idempotent] is middleware for the Idempotency-Key header.
+// [Client.NewConsumer] makes a consumer, which applies events with your handlers. For a consumer loop of your own or a
+// webhook, use [Decode], [Verify] and [Client.Once]. [Client.Idempotent] is middleware for the Idempotency-Key header.
 //
 // Roll the transaction back after any error. MySQL and SQLite would let you commit your data without the event.
 package postbox

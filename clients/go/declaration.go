@@ -31,9 +31,25 @@ type RetryPolicy struct {
 // listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
 //
 // [Worker.Run] returns the database's error (PB012) if the name, a type or the policy is invalid.
+//
+// A [Consumer] always declares itself. There, Declare only replaces the settings that retry sets.
 func (w *Worker[Tx]) Declare(retry *RetryPolicy) {
+	policy := *cmp.Or(retry, &RetryPolicy{})
+	if w.isConsumer {
+		policy = policy.withDefaults(w.retry)
+	}
+
 	w.declares = true
-	w.retry = *cmp.Or(retry, &RetryPolicy{})
+	w.retry = policy
+}
+
+func (p RetryPolicy) withDefaults(defaults RetryPolicy) RetryPolicy {
+	return RetryPolicy{
+		AttemptsMax: cmp.Or(p.AttemptsMax, defaults.AttemptsMax),
+		Backoff:     cmp.Or(p.Backoff, defaults.Backoff),
+		BackoffMax:  cmp.Or(p.BackoffMax, defaults.BackoffMax),
+		DeadBlocks:  cmp.Or(p.DeadBlocks, defaults.DeadBlocks),
+	}
 }
 
 func (w *Worker[Tx]) declarationJSON(workerID string) (string, error) {

@@ -74,6 +74,8 @@ func (d *dispatcher[Tx]) hasFinished() bool {
 
 // step calls the database if there is a reason to, and reports whether that gave any lease.
 func (d *dispatcher[Tx]) step() (bool, error) {
+	d.held.resize(d.concurrency())
+
 	now := time.Now()
 	isStopping := d.isStopping()
 	patience := waitMax
@@ -101,6 +103,7 @@ func (d *dispatcher[Tx]) step() (bool, error) {
 	}
 
 	d.answeredAt = time.Now()
+	d.held.resize(d.concurrency()) // another consumer may have started during the call
 	d.held.add(leases, d.answeredAt)
 	d.fillSlots()
 	return len(leases) > 0, nil
@@ -159,7 +162,7 @@ func (d *dispatcher[Tx]) newRequest(wanted int, now time.Time) request {
 	req := d.held.describe(checksLeases, now)
 	req.wanted = wanted
 	req.UntilEmpty = d.mode == untilEmpty
-	req.Strict = d.client.isStrict
+	req.Strict = d.isStrict()
 	return req
 }
 

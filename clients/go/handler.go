@@ -43,13 +43,15 @@ func Handle[Tx any, E Typed](w *Worker[Tx], handler func(ctx context.Context, tx
 // have a handler.
 func (w *Worker[Tx]) HandleType(eventType string, schemaVersion int32, handler Handler[Tx]) {
 	w.register(route{eventType, schemaVersion}, registration[Tx]{transactional: handler})
+	w.hasTransactional = true
 }
 
 // HandleOther registers the handler for all other event types, but not for an unknown version of a type that has a
-// handler. An event without a handler fails, unless the consumer lists its event types, as after [Worker.Declare].
+// handler. Without it, a [Consumer] ignores other types, and a worker fails them unless its consumer lists its types.
 // HandleOther panics if it is called twice.
 func (w *Worker[Tx]) HandleOther(handler Handler[Tx]) {
 	w.registerFallback(registration[Tx]{transactional: handler})
+	w.hasTransactional = true
 }
 
 // registration holds at most one handler.
@@ -83,7 +85,7 @@ func (w *Worker[Tx]) chain() Handler[Tx] {
 
 	return func(ctx context.Context, tx Tx, message *Message) error {
 		if !w.handlerOf(message).isSet() {
-			return unhandledError{message.Type, message.SchemaVersion}
+			return w.unhandled(message)
 		}
 
 		if tracker, ok := w.client.driver.(adapter.Tracker); ok {
@@ -97,7 +99,7 @@ func (w *Worker[Tx]) chain() Handler[Tx] {
 func (w *Worker[Tx]) callHandler(ctx context.Context, tx Tx, message *Message) error {
 	handler := w.handlerOf(message).transactional
 	if handler == nil { // middleware can change the type
-		return unhandledError{message.Type, message.SchemaVersion}
+		return w.unhandled(message)
 	}
 
 	if binder, ok := w.client.driver.(adapter.Binder[Tx]); ok {
@@ -112,6 +114,10 @@ func (w *Worker[Tx]) handlerOf(message *Message) registration[Tx] {
 		return handler
 	}
 	return w.fallback
+}
+
+func (w *Worker[Tx]) unhandled(message *Message) error {
+	return unhandledError{route{message.Type, message.SchemaVersion}, w.isConsumer}
 }
 
 func (w *Worker[Tx]) handlesType(eventType string) bool {

@@ -19,9 +19,8 @@ const (
 )
 
 type held struct {
-	slots int
-
 	mutex    sync.Mutex
+	slots    int
 	waiting  []timedLease
 	running  map[string]timedLease
 	finished []time.Time
@@ -34,6 +33,14 @@ type held struct {
 type timedLease struct {
 	*lease
 	since time.Time
+}
+
+// resize lets the running leases finish, even if they exceed the new number of slots.
+func (h *held) resize(slots int) {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	h.slots = slots
 }
 
 func (h *held) add(leases []*lease, now time.Time) {
@@ -130,7 +137,7 @@ func (h *held) wanted(now time.Time) int {
 	if len(h.waiting) > allowance/2 {
 		return 0
 	}
-	return h.slots - len(h.running) + allowance - len(h.waiting)
+	return max(h.slots-len(h.running)+allowance-len(h.waiting), 0)
 }
 
 func (h *held) hasDone() bool {

@@ -13,6 +13,25 @@ import (
 	"postbox/internal/adapter"
 )
 
+// checkConstraints is SET CONSTRAINTS ALL IMMEDIATE without the triggers of commit order. Those take locks, and would
+// run again for every event that the test has published so far.
+const checkConstraints = `
+	DO $postbox$
+	DECLARE
+	  names text;
+	BEGIN
+	  SELECT string_agg(DISTINCT format('%s.%I', connamespace::regnamespace, conname), ', ') INTO names
+	  FROM pg_catalog.pg_constraint
+	  WHERE condeferrable
+	    AND conname <> 'commit_order'
+	    AND has_schema_privilege(connamespace, 'USAGE')
+	    AND NOT pg_is_other_temp_schema(connamespace);
+
+	  IF names IS NOT NULL THEN
+	    EXECUTE format('SET CONSTRAINTS %s IMMEDIATE', names);
+	  END IF;
+	END $postbox$`
+
 // Published returns the events that tx has published so far, in order. It is meant for tests, and needs PostgreSQL and
 // the privilege SELECT on the outbox. Decode a payload with [PayloadOf].
 func (c *Client[Tx]) Published(ctx context.Context, tx Tx) ([]*Message, error) {
@@ -54,8 +73,10 @@ func (c *Client[Tx]) Published(ctx context.Context, tx Tx) ([]*Message, error) {
 // Deliver runs the worker's middleware and handler on the event in tx, and returns their error. It is meant for tests:
 // it uses no queue, and does not deduplicate. The event is checked, encoded and decoded as if it had been published.
 //
-// tx may be a mock, and is unused by a handler without a transaction. Deliver sends no statement unless the client is
+// tx may be a mock, and is unused by a handler without a transaction. Deliver sends no statement unless the worker is
 // strict. It then also fails if the handler ends a real transaction, or ignores an error that aborts it.
+//
+// A [Consumer] is strict. As in production, it ignores an event type that it has no handler for.
 func (w *Worker[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
 	event.Headers = mergeHeaders(contextHeaders(ctx, w.client.config.Propagator), event.Headers)
 	row, err := newRow(event, w.client.config.PayloadBytesMax)
@@ -79,13 +100,16 @@ func (w *Worker[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
 		return err
 	}
 
+	if w.isConsumer && !w.takesType(message.Type) {
+		return nil
+	}
 	if w.isExternal(message) {
 		return w.deliverExternal(ctx, message)
 	}
 	if _, err := w.client.use(tx); err != nil {
 		return err
 	}
-	if !w.client.isStrict || w.client.driver.TxID(tx) == nil {
+	if !w.isStrict() || w.client.driver.TxID(tx) == nil {
 		return w.deliverOnHandle(ctx, tx, message)
 	}
 
@@ -120,16 +144,39 @@ func (w *Worker[Tx]) deliverInSavepoint(ctx context.Context, tx Tx, message *Mes
 	if err := w.deliverOnHandle(ctx, tx, message); err != nil {
 		return err
 	}
+
+	if w.isConsumer && w.client.driver.Database() == adapter.Postgres {
+		if err := w.checkDeferred(ctx, tx); err != nil {
+			return err
+		}
+	}
+
 	if err := w.savepoint(ctx, tx, "RELEASE "); err != nil {
 		return fmt.Errorf("postbox: the handler ended its transaction, or left it unusable: %w", err)
 	}
 	return nil
 }
 
+// checkDeferred fails if a deferred constraint would fail the commit, which a test's transaction never reaches.
+func (w *Worker[Tx]) checkDeferred(ctx context.Context, tx Tx) error {
+	// The rollback defers the constraints again.
+	steps := []string{"SAVEPOINT postbox_constraints", checkConstraints, "ROLLBACK TO SAVEPOINT postbox_constraints"}
+
+	for _, text := range steps {
+		if err := w.send(ctx, tx, text); err != nil {
+			return fmt.Errorf("postbox: the handler ended its transaction, or left it unable to commit: %w", err)
+		}
+	}
+	return nil
+}
+
 // savepoint makes the helpers' savepoint, or applies a verb to it.
 func (w *Worker[Tx]) savepoint(ctx context.Context, tx Tx, verb string) error {
+	return w.send(ctx, tx, verb+"SAVEPOINT postbox_deliver")
+}
+
+func (w *Worker[Tx]) send(ctx context.Context, tx Tx, text string) error {
 	ctx = context.WithoutCancel(ctx)
-	text := verb + "SAVEPOINT postbox_deliver"
 	q, err := w.client.use(tx)
 	if err != nil {
 		return err

@@ -77,12 +77,19 @@ func withStack(cause error) string {
 	return inspect.Details(cause)
 }
 
-type unhandledError route
+type unhandledError struct {
+	route
+	isConsumer bool
+}
 
 func (e unhandledError) Error() string {
-	const problem = "postbox: no handler for %q version %d; hint: register one, " +
-		"or ignore other types with `worker.Declare(nil)`, and retry the event if it is dead"
-	return fmt.Sprintf(problem, e.eventType, e.version)
+	remedy := "register one, or ignore other types with `worker.Declare(nil)`"
+	if e.isConsumer { // it already ignores other types
+		remedy = "register one"
+	}
+
+	const problem = "postbox: no handler for %q version %d; hint: %s, and retry the event if it is dead"
+	return fmt.Sprintf(problem, e.eventType, e.version, remedy)
 }
 
 // ending describes a lease whose events were not applied.

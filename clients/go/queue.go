@@ -71,7 +71,7 @@ func (d *dispatcher[Tx]) dispatchLeases(req request) (*reply, error) {
 
 // arguments returns those that precede report.
 func (d *dispatcher[Tx]) arguments(req request) []any {
-	concurrency := int64(d.config.Concurrency)
+	concurrency := int64(d.concurrency())
 	return []any{d.consumer, d.id, d.name, concurrency, plainJSON(req.ages), int64(req.wanted), int64(d.config.Batch)}
 }
 

@@ -79,11 +79,9 @@ func (w *Worker[Tx]) newRun() (*run[Tx], error) {
 		return nil, fmt.Errorf("postbox: a worker needs PostgreSQL or MySQL: %w", errors.ErrUnsupported)
 	case pool == nil:
 		return nil, errors.New("postbox: a worker needs a pool; hint: pass one to the driver")
-	case len(w.handlers) == 0 && !w.fallback.isSet():
-		return nil, errors.New("postbox: the worker has no handler, so every event would fail; hint: register one")
-	case w.hasExternal && w.config.Batch > 1:
-		const problem = "postbox: Batch is %d, but a handler has no transaction to share; hint: set Batch to 1"
-		return nil, fmt.Errorf(problem, w.config.Batch)
+	}
+	if err := w.checkHandlers(); err != nil {
+		return nil, err
 	}
 
 	return &run[Tx]{
@@ -100,7 +98,25 @@ func (w *Worker[Tx]) newRun() (*run[Tx], error) {
 	}, nil
 }
 
+// checkHandlers returns the reason why the worker cannot start with its handlers.
+func (w *Worker[Tx]) checkHandlers() error {
+	switch {
+	case len(w.handlers) == 0 && !w.fallback.isSet():
+		return errors.New("postbox: the worker has no handler, so every event would fail; hint: register one")
+	case w.hasExternal && w.config.Batch > 1:
+		const problem = "postbox: Batch is %d, but a handler has no transaction to share; hint: set Batch to 1"
+		return fmt.Errorf(problem, w.config.Batch)
+	default:
+		return nil
+	}
+}
+
 func (r *run[Tx]) work(ctx context.Context, mode runMode) error {
+	if r.sharesPool() {
+		r.addSharers(1)
+		defer r.addSharers(-1)
+	}
+
 	var abandon context.CancelFunc
 	r.ctx, abandon = context.WithCancel(context.WithoutCancel(ctx))
 	defer abandon()

@@ -9,8 +9,10 @@ import (
 )
 
 // SetStrict makes the client and its workers refuse what they otherwise only log, such as a handler's write beside its
-// transaction, or its own commit. Set it in new programs, before the client is used.
+// transaction, or its own commit. Call it before the client is used. A [Consumer] is always strict.
 func (c *Client[Tx]) SetStrict(isStrict bool) { c.isStrict = isStrict }
+
+func (w *Worker[Tx]) isStrict() bool { return w.isConsumer || w.client.isStrict }
 
 // OutsideTransaction returns a context with which a handler may write through the worker's pool. Such a write stays if
 // the handler fails, and each retry repeats it.
@@ -43,7 +45,7 @@ func (w *Worker[Tx]) lendInScope(
 	fields := []any{"consumer", w.consumer, "first", firstID}
 	scope := &adapter.Scope{
 		PoolID:   w.client.driver.PoolID(),
-		IsStrict: w.client.isStrict,
+		IsStrict: w.isStrict(),
 		Warn:     func(problem error) { w.client.logger().WarnContext(ctx, problem.Error(), fields...) },
 		WarnOnce: func(problem error) { w.client.warnOnce(ctx, problem.Error(), fields...) },
 	}

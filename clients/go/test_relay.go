@@ -60,12 +60,19 @@ func (c *Client[Tx]) NewTestRelay(ctx context.Context, tx Tx, workers ...*Worker
 }
 
 // Drain gives each due event to each worker that has a handler for its type, in order, until the handlers publish no
-// more. It returns those events, including any without a handler.
+// more. It returns those events, including any without a handler. A [Consumer] ignores such an event in production too.
+// For a worker that would fail the event there, Drain logs a warning.
 //
 // Drain stops at a handler's error, undoes that handler's writes, and returns the error. The next call retries. More
 // than 10,000 events in one call are an error too.
 func (r *TestRelay[Tx]) Drain(ctx context.Context) ([]*Message, error) {
 	var drained []*Message
+
+	for _, worker := range r.workers {
+		if err := worker.checkHandlers(); err != nil && worker.isConsumer { // it would not start in production
+			return nil, err
+		}
+	}
 
 	// Each call starts over, because transactions need not commit in the order of their ids.
 	if err := r.read(ctx, r.startID); err != nil {
@@ -157,6 +164,8 @@ func (r *TestRelay[Tx]) relay(ctx context.Context, event *pendingEvent) error {
 			err = worker.deliverExternal(ctx, &message)
 		case worker.takesType(message.Type):
 			err = r.transact(ctx, func(tx Tx) error { return worker.deliverAtomically(ctx, tx, &message) })
+		case !worker.declares:
+			worker.warnOfUnhandled(ctx, message.Type)
 		}
 		if err != nil {
 			return err
@@ -165,6 +174,17 @@ func (r *TestRelay[Tx]) relay(ctx context.Context, event *pendingEvent) error {
 		event.workersDone++
 	}
 	return nil
+}
+
+func (w *Worker[Tx]) warnOfUnhandled(ctx context.Context, eventType string) {
+	if _, hasWarned := w.skippedTypes.LoadOrStore(eventType, true); hasWarned {
+		return
+	}
+
+	const problem = "postbox: the test relay skips an event type that the worker has no handler for. In production, the " +
+		"event fails and blocks its aggregate, unless the consumer's types are declared elsewhere; " +
+		"hint: use NewConsumer instead of NewWorker, because a Consumer ignores other types"
+	w.logger().WarnContext(ctx, problem, "type", eventType)
 }
 
 func (r *TestRelay[Tx]) query(ctx context.Context, s adapter.Statement, each func(adapter.Row) error) error {

@@ -23,6 +23,9 @@ var turnstiles = struct {
 	byPool map[sizedPool]*turnstile
 }{byPool: map[sizedPool]*turnstile{}}
 
+// turnsOf returns the number of a pool's connections that slots may have at once.
+func turnsOf(size int) int { return max(size-1, 1) }
+
 // join also reports whether the caller may have to wait. leave must follow.
 func (p sizedPool) join() (turns chan struct{}, isCrowded bool) {
 	turnstiles.Lock()
@@ -30,7 +33,7 @@ func (p sizedPool) join() (turns chan struct{}, isCrowded bool) {
 
 	shared := turnstiles.byPool[p]
 	if shared == nil {
-		shared = &turnstile{turns: make(chan struct{}, max(p.size-1, 1))}
+		shared = &turnstile{turns: make(chan struct{}, turnsOf(p.size))}
 		turnstiles.byPool[p] = shared
 	}
 
@@ -58,7 +61,7 @@ func (a *attempt[Tx]) applyInTurn() *ending {
 
 	turns, isCrowded := pool.join()
 	defer pool.leave()
-	if isCrowded && !a.hasWarnedOfPool.Swap(true) {
+	if isCrowded && !a.adaptsToPool && !a.hasWarnedOfPool.Swap(true) {
 		a.warn("the pool is too small, so handlers or heartbeats wait for a connection; "+
 			"hint: make it larger than the concurrency of all its workers together", "connections", pool.size)
 	}

@@ -58,7 +58,7 @@ func (w *Worker[Tx]) isExternal(message *Message) bool { return w.handlerOf(mess
 func (w *Worker[Tx]) externalChain() HandlerWithoutTransaction {
 	next := func(ctx context.Context, message *Message) error {
 		if !w.isExternal(message) { // middleware can change the type
-			return unhandledError{message.Type, message.SchemaVersion}
+			return w.unhandled(message)
 		}
 		return w.handlerOf(message).external(ctx, message)
 	}

@@ -7,7 +7,10 @@ import (
 	"context"
 	"fmt"
 	"os"
+	"sync"
 	"time"
+
+	"postbox/internal/signals"
 )
 
 const (
@@ -45,6 +48,14 @@ type Worker[Tx any] struct {
 	declares   bool
 	retry      RetryPolicy
 
+	// isConsumer means that NewConsumer has made the worker.
+	isConsumer bool
+	// adaptsToPool means that config.Concurrency is a consumer's default, which a small pool reduces.
+	adaptsToPool     bool
+	hasTransactional bool
+	// skippedTypes has the event types that a test relay has warned about.
+	skippedTypes *sync.Map
+
 	// An external handler is one without a transaction.
 	hasExternal        bool
 	externalMiddleware []func(HandlerWithoutTransaction) HandlerWithoutTransaction
@@ -57,8 +68,8 @@ type Worker[Tx any] struct {
 	shutdownTimeout  time.Duration
 }
 
-// NewWorker returns a worker for a consumer, which must exist unless you call [Worker.Declare]. It does not connect.
-// config may be nil.
+// NewWorker returns a worker for a consumer that is declared elsewhere. Otherwise use [Client.NewConsumer], whose
+// defaults are safer. NewWorker does not connect. config may be nil.
 func (c *Client[Tx]) NewWorker(consumer string, config *WorkerConfig) *Worker[Tx] {
 	settings := *cmp.Or(config, &WorkerConfig{})
 	settings.Concurrency = max(settings.Concurrency, 1)
@@ -71,6 +82,7 @@ func (c *Client[Tx]) NewWorker(consumer string, config *WorkerConfig) *Worker[Tx
 		consumer:         consumer,
 		config:           settings,
 		handlers:         map[route]registration[Tx]{},
+		skippedTypes:     &sync.Map{},
 		name:             fmt.Sprintf("%s:%d", host, os.Getpid()),
 		statementTimeout: statementTimeoutDefault,
 		warnAfter:        warnAfterDefault,
@@ -89,8 +101,14 @@ func (w *Worker[Tx]) SetName(name string) { w.name = storable(name) }
 func (w *Worker[Tx]) SetOwnSession(ownSession bool) { w.ownSession = ownSession }
 
 // SetTimeout limits the time that the handlers of one transaction may take. Their context then ends, their transaction
-// is rolled back, and the event uses an attempt. Zero or less selects the default, which is no limit.
-func (w *Worker[Tx]) SetTimeout(timeout time.Duration) { w.timeout = max(timeout, 0) }
+// is rolled back, and the event uses an attempt. Zero selects the default, which is 60 seconds for a [Consumer] and
+// otherwise no limit. A negative value removes the limit.
+func (w *Worker[Tx]) SetTimeout(timeout time.Duration) {
+	if w.isConsumer {
+		timeout = cmp.Or(timeout, consumerTimeout)
+	}
+	w.timeout = max(timeout, 0)
+}
 
 // SetStatementTimeout limits each of the worker's own statements, and its wait for a connection. It does not limit a
 // handler's statements. Zero or less selects the default of 30 seconds.
@@ -104,18 +122,34 @@ func (w *Worker[Tx]) SetWarnAfter(delay time.Duration) {
 }
 
 // SetShutdownTimeout sets how long a stopping worker waits before it cancels its handlers, which uses no attempt. The
-// worker returns at most five seconds later. Zero or less selects the default, which is no limit.
+// worker returns at most five seconds later. Zero selects the default, which is 20 seconds for a [Consumer] and
+// otherwise no limit. A negative value removes the limit.
 func (w *Worker[Tx]) SetShutdownTimeout(timeout time.Duration) {
+	if w.isConsumer {
+		timeout = cmp.Or(timeout, consumerShutdownTimeout)
+	}
 	w.shutdownTimeout = max(timeout, 0)
 }
 
 // Run applies events until ctx ends. It then lets the running handlers finish, and returns nil. See
 // [Worker.SetShutdownTimeout].
 //
+// A [Consumer] that runs on the main goroutine, with a context that cannot end such as [context.Background], also stops
+// on SIGTERM and SIGINT. It then stops the program's other consumers that have such a context, and waits for them. In
+// every other case, Run leaves signals to the program.
+//
 // Run waits out a database outage. It returns an error if the queue ([ErrNotInstalled]), the consumer
 // ([ErrUnknownConsumer]) or a privilege is missing. It needs a handler, a pool, and PostgreSQL or MySQL.
-func (w *Worker[Tx]) Run(ctx context.Context) error { return w.runUntil(ctx, untilStopped) }
+func (w *Worker[Tx]) Run(ctx context.Context) error {
+	run := func(ctx context.Context) error { return w.runUntil(ctx, untilStopped) }
+	if w.isConsumer {
+		return signals.Run(ctx, run)
+	}
+	return run(ctx)
+}
 
 // RunUntilEmpty is [Worker.Run] for tests and cron jobs. It also returns once no event is due, so dead events and those
 // that wait for a retry stay in the queue. It returns an error after an outage as long as the statement timeout.
+//
+// RunUntilEmpty never catches a signal, because its caller would take the return for an empty queue, and go on.
 func (w *Worker[Tx]) RunUntilEmpty(ctx context.Context) error { return w.runUntil(ctx, untilEmpty) }

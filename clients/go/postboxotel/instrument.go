@@ -44,8 +44,8 @@ func WithMeterProvider(provider metric.MeterProvider) Option {
 	return func(p *providers) { p.meters = provider }
 }
 
-// Instrument adds middleware to the worker. Each handler call gets a consumer span in its event's trace, and a value
-// in the histogram messaging.process.duration, in seconds. It fails if the histogram cannot be created.
+// Instrument adds middleware to a consumer or a worker. Each handler call gets a consumer span in its event's trace,
+// and a value in the histogram messaging.process.duration, in seconds. It fails if the histogram cannot be created.
 func Instrument[Tx any](worker *postbox.Worker[Tx], options ...Option) error {
 	p := providers{tracers: otel.GetTracerProvider(), meters: otel.GetMeterProvider()}
 	for _, option := range options {

@@ -15,8 +15,8 @@ import (
 )
 
 // Driver returns the driver for [postbox.New]. The client then takes a [pgx.Tx], so passing it a pool or a connection
-// does not compile. Only workers and the request middleware use the pool, which may otherwise be nil. Give a
-// worker's pool the [Tracer].
+// does not compile. Only workers and the request middleware use the pool, which may otherwise be nil. Create a
+// consumer's pool with [NewPool].
 func Driver(pool *pgxpool.Pool) postbox.Driver[pgx.Tx] {
 	return driver{pool}
 }

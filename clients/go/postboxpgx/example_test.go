@@ -25,7 +25,7 @@ func (o orderPlaced) EventMeta() postbox.Meta {
 
 // openPool connects to a database in which postbox is installed.
 func openPool(ctx context.Context) *pgxpool.Pool {
-	pool, err := pgxpool.New(ctx, testkit.ExampleURL())
+	pool, err := postboxpgx.NewPool(ctx, testkit.ExampleURL())
 	if err != nil {
 		panic(err)
 	}
@@ -66,39 +66,39 @@ func Example_publish() {
 	// Output: order.placed acme {"id":42,"total":10}
 }
 
-// A worker runs each handler in a transaction that also records the event as applied.
-func Example_worker() {
+// A consumer runs each handler in a transaction that also records the event as applied.
+func Example_consumer() {
 	ctx := context.Background()
 	pool := openPool(ctx)
 	defer pool.Close()
 	pb := postbox.New(postboxpgx.Driver(pool), nil)
 
-	// In production, `postbox run --consumer NAME` registers the consumer and fills its queue.
-	consumer := testkit.Register(ctx, pool)
-	testkit.Receive(ctx, pool, consumer, "order.placed", "application/json", `{"id": 42, "total": 10}`)
+	// In production, `postbox run` fills the consumer's queue.
+	name := testkit.Register(ctx, pool)
+	testkit.Receive(ctx, pool, name, "order.placed", "application/json", `{"id": 42, "total": 10}`)
 
-	worker := pb.NewWorker(consumer, nil)
-	postbox.Handle(worker, func(_ context.Context, _ pgx.Tx, order orderPlaced, _ *postbox.Message) error {
+	consumer := pb.NewConsumer(name, nil)
+	postbox.Handle(consumer, func(_ context.Context, _ pgx.Tx, order orderPlaced, _ *postbox.Message) error {
 		fmt.Println("billing", order.Total, "for order", order.ID)
 		return nil
 	})
 
 	// A service calls Run instead, which also waits for new events.
-	if err := worker.RunUntilEmpty(ctx); err != nil {
+	if err := consumer.RunUntilEmpty(ctx); err != nil {
 		panic(err)
 	}
 	// Output: billing 10 for order 42
 }
 
-// A worker's middleware runs inside the handler's transaction, so it can set the tenant for row-level security.
-func Example_workerMiddleware() {
+// A consumer's middleware runs inside the handler's transaction, so it can set the tenant for row-level security.
+func Example_consumerMiddleware() {
 	ctx := context.Background()
 	pool := openPool(ctx)
 	defer pool.Close()
 	pb := postbox.New(postboxpgx.Driver(pool), nil)
 
-	worker := pb.NewWorker("billing", nil)
-	worker.Use(func(next postbox.Handler[pgx.Tx]) postbox.Handler[pgx.Tx] {
+	consumer := pb.NewConsumer("billing", nil)
+	consumer.Use(func(next postbox.Handler[pgx.Tx]) postbox.Handler[pgx.Tx] {
 		return func(ctx context.Context, tx pgx.Tx, message *postbox.Message) error {
 			_, err := tx.Exec(ctx, "SELECT set_config('app.tenant', $1, true)", message.Headers["tenant_id"])
 			if err != nil {
@@ -109,7 +109,7 @@ func Example_workerMiddleware() {
 	})
 
 	var tenant string
-	worker.HandleOther(func(ctx context.Context, tx pgx.Tx, _ *postbox.Message) error {
+	consumer.HandleOther(func(ctx context.Context, tx pgx.Tx, _ *postbox.Message) error {
 		return tx.QueryRow(ctx, "SHOW app.tenant").Scan(&tenant)
 	})
 
@@ -122,7 +122,7 @@ func Example_workerMiddleware() {
 	// Deliver runs the middleware and the handler without a queue.
 	event := postbox.EventOf(orderPlaced{ID: 42, Total: 10})
 	event.Headers = map[string]string{"tenant_id": "acme"}
-	if err := worker.Deliver(ctx, tx, event); err != nil {
+	if err := consumer.Deliver(ctx, tx, event); err != nil {
 		panic(err)
 	}
 
@@ -130,7 +130,7 @@ func Example_workerMiddleware() {
 	// Output: the handler ran for acme
 }
 
-// Without a worker, the inbox recognises an event that arrives again.
+// In a consumer loop of your own, the inbox recognises an event that arrives again.
 func Example_inbox() {
 	ctx := context.Background()
 	pool := openPool(ctx)

@@ -15,10 +15,11 @@ import (
 const poolKey = "postbox.pool"
 
 var errNoTracer = errors.New("postbox: the worker cannot notice a write through its pool; " +
-	"hint: set config.ConnConfig.Tracer = postboxpgx.Tracer() before creating the pool")
+	"hint: create the pool with postboxpgx.NewPool, or set config.ConnConfig.Tracer = postboxpgx.Tracer()")
 
 // Tracer notices a handler that writes through the worker's pool, if the statement has the handler's context. The
-// worker logs that write, and a strict one refuses it. Combine tracers with pgx's multitracer.New.
+// worker logs that write, and a strict one refuses it. [NewPool] and [NewPoolWithConfig] add the tracer. For a pool that
+// other code creates, set it in the configuration, and combine tracers with pgx's multitracer.New:
 //
 //	config.ConnConfig.Tracer = postboxpgx.Tracer()
 //	pool, err := pgxpool.NewWithConfig(ctx, config)

@@ -4,13 +4,9 @@ import (
 	"context"
 	"log"
 	"os"
-	"os/signal"
 	"strconv"
-	"syscall"
-	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgxpool"
 
 	"postbox"
 	"postbox/postboxpgx"
@@ -26,15 +22,9 @@ func (o OrderPlaced) EventMeta() postbox.Meta {
 }
 
 func main() {
-	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
-	defer stop()
-
-	config := must(pgxpool.ParseConfig(os.Getenv("DATABASE_URL")))
-	config.ConnConfig.Tracer = postboxpgx.Tracer() // notices a handler that writes through the pool
-	pool := must(pgxpool.NewWithConfig(ctx, config))
-
+	ctx := context.Background()
+	pool := must(postboxpgx.NewPool(ctx, os.Getenv("DATABASE_URL")))
 	pb := postbox.New(postboxpgx.Driver(pool), nil)
-	pb.SetStrict(true)
 
 	switch args := os.Args[1:]; {
 	case len(args) == 3 && args[0] == "place":
@@ -48,12 +38,9 @@ func main() {
 		log.Println("published", eventID)
 
 	case len(args) == 1 && args[0] == "bill":
-		worker := pb.NewWorker("billing", nil)
-		worker.Declare(nil) // the consumer gets only the event types that have a handler
-		worker.SetTimeout(60 * time.Second)
-		worker.SetShutdownTimeout(20 * time.Second)
-		postbox.Handle(worker, bill)
-		check(worker.Run(ctx)) // returns after SIGTERM or Ctrl-C, once the running handler has finished
+		consumer := pb.NewConsumer("billing", nil)
+		postbox.Handle(consumer, bill)
+		check(consumer.Run(ctx)) // returns after SIGTERM or Ctrl-C, once the running handlers have finished
 
 	default:
 		log.Fatal("usage: shop place ID TOTAL | shop bill")

@@ -3,9 +3,17 @@
 package integration
 
 import (
+	"os"
 	"testing"
 
 	. "postbox/internal/testkit"
 )
 
-func TestMain(m *testing.M) { Main(m) }
+func TestMain(m *testing.M) {
+	if name := os.Getenv(programVariable); name != "" { // a child process of the signal tests
+		runProgram(name, os.Args[1], os.Args[2], os.Args[3])
+		return
+	}
+
+	Main(m)
+}

@@ -2,6 +2,7 @@ package integration
 
 import (
 	"context"
+	"fmt"
 	"testing"
 
 	"gorm.io/gorm"
@@ -77,4 +78,30 @@ func TestTheTestRelayRunsOnGORM(t *testing.T) {
 	tx := db.Begin()
 	defer tx.Rollback()
 	CheckTestRelay(t, pb, tx, func(event postbox.Event) { Must(pb.Publish(t.Context(), tx, event)) })
+}
+
+func TestAConsumerRefusesAWriteThroughTheGlobalDBInProductionAndInATest(t *testing.T) {
+	pool, _ := Connect(t, nil)
+	db, takeNotes := openGORM(t, false)
+	pb, log := Logged(Must(postboxgorm.Driver(db)), false)
+
+	consumer := pb.NewConsumer(Enqueue(t, pool, "a"), &postbox.ConsumerConfig{Retry: postbox.RetryPolicy{AttemptsMax: 1}})
+	consumer.HandleType("order.paid", 1, func(_ context.Context, tx *gorm.DB, _ *postbox.Message) error {
+		return tx.Create(&invoice{Note: "a"}).Error
+	})
+	consumer.HandleOther(func(context.Context, *gorm.DB, *postbox.Message) error {
+		db.Create(&invoice{Note: "b"})
+		return nil
+	})
+
+	Check(consumer.RunUntilEmpty(t.Context()))
+	Contains(t, log.String(), "writes beside its transaction")
+
+	tx := db.Begin()
+	defer tx.Rollback()
+	Is(t, consumer.Deliver(t.Context(), tx, postbox.Event{Type: "order.paid", AggregateType: "order", AggregateID: "1"}), nil)
+	Contains(t, fmt.Sprint(consumer.Deliver(t.Context(), tx, Marked())), "writes beside its transaction")
+
+	Check(tx.Commit().Error)
+	Equal(t, takeNotes(), "a")
 }
