@@ -76,6 +76,25 @@ export const ADAPTERS: Record<string, (url: string, options: PostboxOptions) => 
     });
   },
 
+  async prisma8(url, options) {
+    const { createPostbox } = await import("postbox/prisma8");
+    const { connectPrisma8, execute } = await import("./prisma8.mjs");
+    const pool = await pgPool(url);
+    const db = connectPrisma8(pool);
+    return connected({
+      postbox: createPostbox(db, { ...options, pool }),
+      transaction: (work) => db.transaction(work),
+      sql: (tx, text) => execute(tx, text),
+      nest: (tx, work) => tx.transaction(work),
+      effect: (tx, event_id, detail) =>
+        tx.execute(
+          tx.raw.sql`INSERT INTO effect (event_id, detail) VALUES (${event_id}, ${detail})`.affectedCount().build(),
+        ),
+      outside: (_, use) => use(db as never),
+      close: () => db.close().finally(() => pool.end()),
+    });
+  },
+
   async drizzle(url, options) {
     const { createPostbox } = await import("postbox/drizzle");
     const { sql } = await import("drizzle-orm");

@@ -37,7 +37,7 @@ async function apply<Tx>(
   return { result: await outcome(id), effects: await committed(id), warnings };
 }
 
-for (const name of ["pg", "prisma", "drizzle", "kysely", "knex", "typeorm"]) {
+for (const name of ["pg", "prisma", "prisma8", "drizzle", "kysely", "knex", "typeorm"]) {
   test(`${name}: a write beside the transaction gets one warning with its place`, async (t) => {
     const db = await connect(t, name);
     const { result, effects, warnings } = await apply(db.postbox, async (_tx, { eventId, attempts }) => {

@@ -41,7 +41,7 @@ async function checkSiblings<Tx>(db: Pick<Connected<Tx>, "postbox" | "sql">): Pr
   assert.deepEqual([await outcome(id), await committed(id)], ["applied", 1]);
 }
 
-for (const name of ["pg", "prisma", "drizzle", "kysely", "knex", "typeorm"]) {
+for (const name of ["pg", "prisma", "prisma8", "drizzle", "kysely", "knex", "typeorm"]) {
   const connect = ADAPTERS[name] ?? assert.fail(name);
 
   test(`${name}: a failed Promise.all leaves no effect`, async (t) => {
@@ -83,7 +83,7 @@ for (const name of ["pg", "prisma", "drizzle", "kysely", "knex", "typeorm"]) {
     const db = await connect(url, { strict: true });
     t.after(() => db.close());
     const id = randomUUID();
-    const worker = db.postbox.worker("billing").on("order.placed", 1, (tx) => db.sql(tx, write(id)));
+    const worker = db.postbox.worker("billing", { declare: true }).on("order.placed", 1, (tx) => db.sql(tx, write(id)));
 
     const afterCommits = await TestRelay.start([worker]);
     await db.transaction(async (tx) => {

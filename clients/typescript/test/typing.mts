@@ -12,9 +12,11 @@ import * as knex from "postbox/knex";
 import * as kysely from "postbox/kysely";
 import * as pg from "postbox/pg";
 import * as prisma from "postbox/prisma";
+import * as prisma8 from "postbox/prisma8";
 import * as typeorm from "postbox/typeorm";
 import { z } from "zod";
 import type { PrismaClient } from "../conformance/generated/client.js";
+import type { Prisma8 } from "../conformance/prisma8.mjs";
 
 const OrderPlaced = defineEvent({
   eventType: "order.placed",
@@ -59,6 +61,16 @@ export async function withPrisma(client: PrismaClient): Promise<void> {
 
   const extended = client.$extends({ client: { $shop: "acme" } });
   await extended.$transaction((tx) => prisma.createPostbox(extended).publish(tx, event));
+}
+
+export async function withPrisma8(db: Prisma8, pool: Pool): Promise<void> {
+  const postbox = prisma8.createPostbox(db, { pool });
+  await db.transaction((tx) => postbox.publish(tx, event));
+  postbox.consumer("billing").fallback((tx) => tx.orm.public.Invoice.create({ id: "typed" }));
+  // @ts-expect-error The handler's transaction knows the models.
+  postbox.consumer("billing").fallback((tx) => tx.orm.public.Invoice.create({ id: 1 }));
+  // @ts-expect-error The client is no transaction.
+  await postbox.publish(db, event);
 }
 
 export async function withDrizzle(db: NodePgDatabase & { $client: Pool }): Promise<void> {

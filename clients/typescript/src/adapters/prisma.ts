@@ -1,4 +1,4 @@
-// `postbox/prisma`: interactive transactions of Prisma on PostgreSQL. Prisma's types are generated for each
+// `postbox/prisma`: interactive transactions of Prisma 7 on PostgreSQL. Prisma's types are generated for each
 // application, so this module describes only what it calls.
 
 import { TIMER_MS_MAX } from "../core/deadline.js";
@@ -29,15 +29,23 @@ type Transaction<Prisma> = Omit<Prisma, "$connect" | "$disconnect" | "$on" | "$u
 };
 
 /**
- * Creates postbox for a Prisma client. A transaction is the argument of `prisma.$transaction(async (tx) => ..)`.
+ * Creates postbox for a client of Prisma 7. A transaction is the argument of `prisma.$transaction(async (tx) => ..)`.
  *
  * @param options.pool The pool that you gave to `PrismaPg`. With it, workers listen for new events between polls,
  * and can close a connection that hangs.
+ * @throws TypeError for a client of Prisma 8, whose adapter is `postbox/prisma8`.
  */
 export function createPostbox<Prisma extends Queryable & { $connect: unknown; $transaction: unknown }>(
   prisma: Prisma,
   options: PostboxOptions & { pool?: PgPool | undefined } = {},
 ): PostgresPostbox<Transaction<Prisma>> {
+  if (isPrisma8(prisma)) {
+    throw new TypeError(
+      "postbox/prisma supports Prisma 7, but this client is Prisma 8's; hint: import createPostbox from " +
+        "postbox/prisma8, or run `npm install prisma@7 @prisma/client@7 @prisma/adapter-pg@7`",
+    );
+  }
+
   if (options.pool) checkPool(options.pool, "pass the pool of PrismaPg");
   const client = prisma as Client<Transaction<Prisma>>;
   return new PostgresPostbox<Transaction<Prisma>>(
@@ -65,6 +73,12 @@ export function createPostbox<Prisma extends Queryable & { $connect: unknown; $t
     },
     options,
   );
+}
+
+/** A mock may lack any method, or the client itself, so this looks for what only Prisma 8 has. */
+function isPrisma8(client: unknown): boolean {
+  const { $queryRawUnsafe, orm, transaction } = (client ?? {}) as Record<string, unknown>;
+  return $queryRawUnsafe === undefined && orm !== undefined && typeof transaction === "function";
 }
 
 function send(target: unknown, statement: Statement): PromiseLike<Result> {

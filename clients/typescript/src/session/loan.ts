@@ -6,12 +6,15 @@ import { PostboxError } from "../core/errors.js";
 import { destroy, ignore, type PgPool, trackStatus } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
 import { intercept, Lifetime } from "./lifetime.js";
-import { guardClient, type PgClient, sendAll } from "./pg-client.js";
+import { guardClient, guardInPlace, liftGuard, type PgClient, sendAll } from "./pg-client.js";
 import type { Result } from "./session.js";
 
 /** Marks the ORM's own code, which connects before the handler and commits after it. Handlers run outside. */
 const ormScope = new AsyncLocalStorage<Loan>();
 const observedPools = new WeakSet<PgPool>();
+
+/** What the ORM gets: a guarded view of the client, the client itself, or the client with a guard on its `query`. */
+type HandOver = "guarded" | "plain" | "guarded in place";
 
 export class Loan {
   readonly lifetime: Lifetime = new Lifetime();
@@ -21,8 +24,10 @@ export class Loan {
   #client: PgClient | undefined;
   #giveBack: (isClosed: boolean) => void = ignore;
   #untrack: () => void = ignore;
-  #expected: { pool: PgPool; handOver: "guarded" | "plain" } | undefined;
+  #expected: { pool: PgPool; handOver: HandOver } | undefined;
   #state: "open" | "released" | "closed" = "open";
+  #isKept = false;
+  #isSending = false;
 
   get client(): PgClient | undefined {
     return this.#client;
@@ -50,7 +55,7 @@ export class Loan {
   }
 
   /** Adopts the next client that the ORM borrows from the pool inside `asOrm`. Other borrowers notice nothing. */
-  expect(pool: PgPool, handOver: "guarded" | "plain"): void {
+  expect(pool: PgPool, handOver: HandOver): void {
     this.#expected = { pool, handOver };
     if (observedPools.has(pool)) return;
     observedPools.add(pool);
@@ -69,7 +74,34 @@ export class Loan {
 
     const client = await connecting;
     this.#adoptPooled(client);
+    if (expected.handOver === "guarded in place") this.#guardInPlace(pool, client);
+
     return expected.handOver === "guarded" ? guardClient(client, this) : client;
+  }
+
+  #guardInPlace(pool: PgPool, client: PgClient): void {
+    // The ORM passes an error if it will never use the client again, so the pool must not lend that client out.
+    client.release = (error?: unknown) => {
+      if (this.#state !== "open" || this.#client !== client) return;
+
+      if (this.#isKept) {
+        if (error) this.end("closed");
+        return;
+      }
+
+      // Before its transaction, the ORM may borrow a client for a check of its own, or discard a stale one.
+      this.#handBack(client, Boolean(error));
+      this.#client = undefined;
+      this.expect(pool, "guarded in place");
+    };
+
+    guardInPlace(client, () => (this.#isSending ? undefined : this.refusal()));
+  }
+
+  /** States that the ORM has begun its transaction, so a client that is guarded in place stays until `end`. */
+  keep(): void {
+    this.#isKept = true;
+    this.#expected = undefined;
   }
 
   #adoptPooled(client: PgClient): void {
@@ -101,7 +133,7 @@ export class Loan {
   /** Returns the rows of each statement. */
   async send(statements: Statement[]): Promise<Result[]> {
     this.#expected = undefined;
-    if (this.#client && this.#state === "open") return sendAll(this.#client, statements);
+    if (this.#client && this.#state === "open") return this.#sendPastGuard(this.#client, statements);
 
     const results: Result[] = [];
     for (const statement of statements) {
@@ -111,15 +143,32 @@ export class Loan {
     return results;
   }
 
+  /** `sendAll` calls the client before its first wait, so no statement of the handler can slip in. */
+  #sendPastGuard(client: PgClient, statements: Statement[]): Promise<Result[]> {
+    this.#isSending = true;
+    const sending = sendAll(client, statements);
+    this.#isSending = false;
+
+    return sending;
+  }
+
   end(state: "released" | "closed"): void {
     if (this.#state !== "open") return;
     this.#state = state;
     this.lifetime.end();
-    if (!this.#client) return;
+    if (this.#client) this.#handBack(this.#client, state === "closed");
+  }
 
+  #handBack(client: PgClient, isClosed: boolean): void {
     this.#untrack();
-    if (state === "closed") destroy(this.#client);
-    else this.#client.off("error", ignore);
-    this.#giveBack(state === "closed");
+
+    if (isClosed) {
+      destroy(client);
+    } else {
+      client.off("error", ignore);
+      liftGuard(client);
+    }
+
+    this.#giveBack(isClosed);
   }
 }

@@ -4,7 +4,7 @@ import type { EventEmitter } from "node:events";
 import { privateMember } from "../core/private-members.js";
 import { type Closable, ignore } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
-import { type Lifetime, type Method, overlay } from "./lifetime.js";
+import { intercept, type Lifetime, type Method, overlay } from "./lifetime.js";
 import type { Result } from "./session.js";
 
 export interface PgClient extends Closable, EventEmitter {
@@ -16,6 +16,8 @@ type Limit = Pick<Lifetime, "refusal" | "isOver">;
 
 /** The function inside each guarded `query`. */
 const unguarded = new WeakMap<Method, Method>();
+/** Each client that has ever been guarded in place, with its present guard. */
+const guardsInPlace = new WeakMap<PgClient, Limit["refusal"] | undefined>();
 
 /**
  * Returns the client for a handler, who can neither outlive `lifetime` nor give the connection away. A wrapper that is
@@ -51,6 +53,22 @@ function guardQuery(client: PgClient, lifetime: Limit): { query: Method; isWrapp
 
   unguarded.set(query, client.query);
   return guard;
+}
+
+/** Guards `query` on the client itself, until `liftGuard`. This is for an ORM that tells clients apart by identity. */
+export function guardInPlace(client: PgClient, refusal: Limit["refusal"]): void {
+  if (!guardsInPlace.has(client)) {
+    intercept(client, "query", (query, args) => {
+      const error = guardsInPlace.get(client)?.();
+      return error ? refuse(error, args) : query(...args);
+    });
+  }
+
+  guardsInPlace.set(client, refusal);
+}
+
+export function liftGuard(client: PgClient): void {
+  if (guardsInPlace.has(client)) guardsInPlace.set(client, undefined);
 }
 
 /** Delivers the error in the way that the caller expects its result. */

@@ -57,7 +57,7 @@ export async function tryHandler<Tx>(
 }
 
 /** Warns once about a type that the test relay skips, although the worker would fail on it. */
-export function warnOfSkippedType(worker: Worker<unknown>, eventType: string): void {
+export function warnOfSkippedType<Tx>(worker: Worker<Tx>, eventType: string): void {
   if (worker.settings.declare) return;
 
   warnOfProduction(
@@ -69,7 +69,7 @@ export function warnOfSkippedType(worker: Worker<unknown>, eventType: string): v
 }
 
 /** Bypasses `onWarning`, because a test may fail on whatever that hook gets. */
-function warnOfProduction(worker: Worker<unknown>, message: string): void {
+function warnOfProduction<Tx>(worker: Worker<Tx>, message: string): void {
   const warnings = warningsOfWorkers.get(worker) ?? new Strictness();
   warningsOfWorkers.set(worker, warnings);
 
