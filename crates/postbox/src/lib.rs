@@ -5,7 +5,7 @@
 //! - Consumers apply each event once, with the module `worker` (Cargo feature `worker`) or with an [`Inbox`].
 //! - [`Receipt`] makes a request idempotent: a retry gets the stored response.
 //!
-//! Create the tables with `postbox migrate` and enable the Cargo feature of your driver (see [`Transaction`]). The
+//! Create the tables with `postbox setup` and enable the Cargo feature of your driver (see [`Transaction`]). The
 //! types above work on PostgreSQL. For SQLite, use the `rusqlite` feature and module. For MySQL and MariaDB, use
 //! the `sqlx-mysql` feature and the `mysql` module. For DynamoDB, use the `dynamodb` feature and module.
 

@@ -20,7 +20,7 @@ fn authenticated_user(request: &Parts) -> String {
 }
 
 fn router(pool: PgPool) -> Router {
-    let receipts = Receipts::new(pool, "order.place").tenant(authenticated_user).strict(true);
+    let receipts = Receipts::new(pool, "order.place").tenant(authenticated_user);
     Router::new().route("/orders", post(place).layer(from_fn_with_state(receipts, once)))
 }
 

@@ -1,6 +1,6 @@
 //! The shorter code samples of docs/libraries/rust.md. `DATABASE_URL` names the quick start's database.
 
-use postbox::worker::{HandlerError, QueuedEvent, TestRelay, Worker};
+use postbox::worker::{Consumer, HandlerError, QueuedEvent, TestRelay};
 use postbox::{Event, EventId, Inbox, Outbox};
 use shop::OrderPlaced;
 use sqlx::{PgPool, PgTransaction, Postgres};
@@ -25,9 +25,9 @@ impl Mailer {
     }
 }
 
-fn mail_worker(pool: PgPool, mailer: Mailer) -> Worker<Postgres> {
+fn mail(pool: PgPool, mailer: Mailer) -> Consumer<Postgres> {
     let remind = async move |event: QueuedEvent| mailer.remind(&event.aggregate_id, event.event_id).await;
-    Worker::new(pool, "mail").without_transaction("order.reminded", remind).concurrency(200)
+    Consumer::new(pool, "mail", &[]).without_transaction("order.reminded", remind).concurrency(200)
 }
 
 async fn other_types(_: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
@@ -91,7 +91,7 @@ async fn a_reminder_is_sent_after_an_hour() -> Result<(), HandlerError> {
     let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
     let mailer = Mailer::default();
     let mut tx = pool.begin().await?;
-    let mut relay = TestRelay::new(mail_worker(pool, mailer.clone()), other_types, &mut tx).await?;
+    let mut relay = TestRelay::of(mail(pool, mailer.clone()), other_types, &mut tx).await?;
 
     place(&mut tx).await?;
     relay.drain(&mut tx).await?;

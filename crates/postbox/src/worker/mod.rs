@@ -1,13 +1,13 @@
-//! Applies the events in a consumer's receive queue (Cargo feature `worker`). `postbox receive` fills that queue from a
-//! broker, or a stream with `sink = "queue"` fills it directly.
+//! Applies the events in a consumer's queue (Cargo feature `worker`), which the relay fills. Start with [`Consumer`].
 //!
 //! The handler gets a transaction. Its writes commit together with the record that the event is applied, so each event has
 //! one effect, in order per aggregate. Retries, backoff and dead events follow the consumer's policy.
-//! [`Worker::without_transaction`] is for mail and other external calls, and [`TestRelay`] for your tests.
+//! [`Consumer::without_transaction`] is for mail and other external calls, and [`TestRelay`] for your tests.
 
 // The flow: `Worker::work` runs one `dispatcher` and several slots on a single task. The dispatcher takes leases from the
 // `queue` and adds them to `held`. Each `slot` takes one lease at a time from there, and runs the handler.
 
+mod consumer;
 mod declaration;
 mod dispatcher;
 mod event;
@@ -28,9 +28,11 @@ mod protocol;
 mod queue;
 mod run;
 mod settings;
+mod signals;
 mod slot;
 mod test_relay;
 
+pub use consumer::Consumer;
 pub use declaration::Declaration;
 pub use event::{HandlerError, QueuedEvent};
 pub use middleware::{Middleware, Telemetry};
@@ -56,7 +58,8 @@ const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 /// The most events that the queue puts into one lease.
 const BATCH_MAX: usize = 10_000;
 
-/// Applies one consumer's events. Run any number of workers, in any number of processes.
+/// Applies the events of a consumer that is declared elsewhere, such as in a configuration file. It has no timeout, and
+/// runs one handler at a time. New code uses a [`Consumer`].
 ///
 /// ```
 /// use postbox::worker::{QueuedEvent, Worker};

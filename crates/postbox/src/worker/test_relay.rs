@@ -1,12 +1,13 @@
 //! Runs the events that a test has published through its workers' handlers.
 
 use super::protocol::{Kind, QueueDatabase, integer};
-use super::{HandlerError, Middleware, QueuedEvent, Worker};
+use super::{Consumer, HandlerError, Middleware, QueuedEvent, Worker};
 use crate::EventId;
 use ::sqlx::{Connection, Transaction};
 use futures_util::future::LocalBoxFuture;
 use std::collections::{HashMap, HashSet};
 use std::fmt;
+use std::io::Write;
 use std::time::Duration;
 
 /// More events in one call mean that handlers publish in a cycle.
@@ -16,12 +17,12 @@ const EVENTS_MAX: usize = 10_000;
 /// connection. It reads only the outbox, so the test's role needs `SELECT` on that.
 ///
 /// ```
-/// use postbox::worker::{HandlerError, QueuedEvent, TestRelay, Worker};
+/// use postbox::worker::{Consumer, HandlerError, QueuedEvent, TestRelay};
 /// # async fn bill(_: &mut sqlx::PgTransaction<'_>, _: &QueuedEvent) -> Result<(), HandlerError> { Ok(()) }
 ///
 /// async fn an_order_is_billed(pool: sqlx::PgPool) -> Result<(), HandlerError> {
 ///     let mut tx = pool.begin().await?;
-///     let mut relay = TestRelay::new(Worker::new(pool, "billing"), bill, &mut tx).await?;
+///     let mut relay = TestRelay::of(Consumer::new(pool, "billing", &["order.placed"]), bill, &mut tx).await?;
 ///
 ///     postbox::publish(&mut tx, &postbox::Event::new("order", "42", "order.placed")).await?;
 ///     assert_eq!(relay.drain(&mut tx).await?[0].event_type, "order.placed");
@@ -29,7 +30,7 @@ const EVENTS_MAX: usize = 10_000;
 /// }
 /// ```
 pub struct TestRelay<'a, DB: QueueDatabase> {
-    consumers: Vec<Box<dyn Consumer<DB> + 'a>>,
+    consumers: Vec<Box<dyn Recipient<DB> + 'a>>,
     /// The schema as a quoted identifier.
     schema: String,
     /// The outbox's highest id before the test.
@@ -42,6 +43,8 @@ pub struct TestRelay<'a, DB: QueueDatabase> {
     applied: HashSet<(EventId, usize)>,
     /// The events that all consumers have applied.
     finished: HashSet<EventId>,
+    /// Each event type with the index of a worker that has been warned of it.
+    warned: HashSet<(String, usize)>,
 }
 
 struct Pending {
@@ -51,8 +54,21 @@ struct Pending {
 }
 
 impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
-    /// Takes a worker with the handler that you would pass to [`Worker::run`]. The test relay sees the events that are
-    /// published from now on in that worker's schema.
+    /// Takes a consumer with the handler that you would pass to [`Consumer::run`]. The test relay sees the events that are
+    /// published from now on in that consumer's schema.
+    ///
+    /// # Errors
+    /// The outbox cannot be read.
+    pub async fn of(
+        consumer: Consumer<DB, impl Middleware + 'a>,
+        handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
+        connection: &mut DB::Connection,
+    ) -> Result<Self, HandlerError> {
+        let schema = consumer.worker.settings.schema.clone();
+        Ok(TestRelay::empty(schema, connection).await?.consumer(consumer, handler))
+    }
+
+    /// Like [`TestRelay::of`], for a worker.
     ///
     /// # Errors
     /// The outbox cannot be read.
@@ -62,10 +78,14 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
         connection: &mut DB::Connection,
     ) -> Result<Self, HandlerError> {
         let schema = worker.settings.schema.clone();
+        Ok(TestRelay::empty(schema, connection).await?.worker(worker, handler))
+    }
+
+    async fn empty(schema: String, connection: &mut DB::Connection) -> Result<Self, HandlerError> {
         let rows = DB::query(connection, format!("SELECT coalesce(max(id), 0) AS id FROM {schema}.outbox")).await;
         let rows = rows.map_err(|error| crate::sqlx::error_of(error).context("cannot read the outbox", "outbox"))?;
 
-        let relay = TestRelay {
+        Ok(TestRelay {
             consumers: Vec::new(),
             schema,
             start: integer::<DB>(&rows[0], "id")?,
@@ -73,8 +93,18 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
             due: HashMap::new(),
             applied: HashSet::new(),
             finished: HashSet::new(),
-        };
-        Ok(relay.worker(worker, handler))
+            warned: HashSet::new(),
+        })
+    }
+
+    /// Adds a further consumer.
+    pub fn consumer(
+        mut self,
+        consumer: Consumer<DB, impl Middleware + 'a>,
+        handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
+    ) -> Self {
+        self.consumers.push(Box::new(Entry { worker: consumer.worker, handler, is_consumer: true }));
+        self
     }
 
     /// Adds a further worker.
@@ -83,14 +113,14 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
         worker: Worker<DB, impl Middleware + 'a>,
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
     ) -> Self {
-        self.consumers.push(Box::new((worker, handler)));
+        self.consumers.push(Box::new(Entry { worker, handler, is_consumer: false }));
         self
     }
 
     /// Runs each new event through each worker, until the handlers publish no more, and returns those events in order.
     ///
-    /// A worker that declares its types gets only those. Any other gets all events, and skips one by returning
-    /// [`HandlerError::unhandled`]. No worker gets an event id twice.
+    /// A consumer gets only its types. A worker that declares none gets all events, and skips one by returning
+    /// [`HandlerError::unhandled`], with a warning. No handler gets an event id twice.
     ///
     /// # Errors
     /// A handler has failed. Its writes are undone, and the next call tries it again. Also fails after 10,000 events.
@@ -163,7 +193,11 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
 
             match consumer.apply(connection, event).await {
                 // A worker that lists the type has promised to handle it, so only a worker without a list may skip it.
-                Err(error) if error.kind() == Kind::Unhandled && lists_type.is_none() => {}
+                Err(error) if error.kind() == Kind::Unhandled && lists_type.is_none() => {
+                    if self.warned.insert((event.event_type.clone(), index)) {
+                        warn_of_skipped_type(consumer.consumer_name(), &event.event_type);
+                    }
+                }
                 result => result?,
             }
             self.applied.insert((event.event_id, index));
@@ -180,8 +214,31 @@ impl<DB: QueueDatabase> fmt::Debug for TestRelay<'_, DB> {
     }
 }
 
-/// A worker and its handler, without their types.
-trait Consumer<DB: QueueDatabase> {
+/// Few tests install a subscriber for `tracing`. Unlike `eprintln!`, a write to stderr also shows if the test passes.
+fn warn_of_skipped_type(consumer: &str, event_type: &str) {
+    let warning = format!(
+        "the worker {consumer:?} has no handler for the type {event_type:?}; this test skips such an event, but in production \
+         it fails and blocks its aggregate, unless the consumer's types are declared elsewhere; hint: use a `Consumer`"
+    );
+
+    if tracing::enabled!(tracing::Level::WARN) {
+        tracing::warn!("{warning}");
+    } else {
+        drop(writeln!(std::io::stderr(), "postbox: warning: {warning}"));
+    }
+}
+
+struct Entry<DB: QueueDatabase, M, H> {
+    worker: Worker<DB, M>,
+    handler: H,
+    /// A [`Consumer`] fails wherever it would in production.
+    is_consumer: bool,
+}
+
+/// An [`Entry`] without its types.
+trait Recipient<DB: QueueDatabase> {
+    fn consumer_name(&self) -> &str;
+
     /// Whether the worker lists this event type. Returns `None` if it has no list, so that only the handler can tell.
     fn lists(&self, event_type: &str) -> Option<bool>;
 
@@ -192,17 +249,23 @@ trait Consumer<DB: QueueDatabase> {
     ) -> LocalBoxFuture<'a, Result<(), HandlerError>>;
 }
 
-impl<DB: QueueDatabase, M: Middleware, H> Consumer<DB> for (Worker<DB, M>, H)
+impl<DB: QueueDatabase, M: Middleware, H> Recipient<DB> for Entry<DB, M, H>
 where
     H: AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
 {
+    fn consumer_name(&self) -> &str {
+        &self.worker.settings.consumer
+    }
+
     fn lists(&self, event_type: &str) -> Option<bool> {
-        let settings = &self.0.settings;
+        let settings = &self.worker.settings;
         // An external handler is registered for one event type, and runs without a transaction.
         if settings.external.by_type.contains_key(event_type) {
             return Some(true);
         }
-        settings.declaration.as_ref()?.lists(event_type)
+
+        // A consumer without a list handles all types.
+        settings.declaration.as_ref()?.lists(event_type).or(self.is_consumer.then_some(true))
     }
 
     fn apply<'a>(
@@ -210,7 +273,7 @@ where
         connection: &'a mut DB::Connection,
         event: &'a QueuedEvent,
     ) -> LocalBoxFuture<'a, Result<(), HandlerError>> {
-        let (Worker { settings, middleware, .. }, handler) = self;
+        let Entry { worker: Worker { settings, middleware, .. }, handler, is_consumer } = self;
         Box::pin(async move {
             if let Some(external) = settings.external.handler_of(event) {
                 return middleware.around(&settings.consumer, event, async { external(event.clone()).await }).await;
@@ -218,6 +281,13 @@ where
 
             // Inside the test's transaction, this creates a savepoint.
             let mut tx = connection.begin().await?;
+
+            // Only PostgreSQL refuses a handler's own commit in production.
+            let refuses_commit = *is_consumer && DB::NAME == <::sqlx::Postgres as ::sqlx::Database>::NAME;
+            if refuses_commit {
+                DB::query(&mut tx, "SAVEPOINT postbox_handler".into()).await?;
+            }
+
             let result = middleware.around(&settings.consumer, event, async { handler(&mut tx, event).await }).await;
             if result.is_err() {
                 drop(tx.rollback().await); // the handler's error says more
@@ -227,6 +297,10 @@ where
             // This query fails if the handler has ignored a database error. PostgreSQL would report the commit of such an
             // aborted transaction as a success.
             DB::query(&mut tx, "SELECT 1".into()).await?;
+
+            if refuses_commit && DB::query(&mut tx, "RELEASE SAVEPOINT postbox_handler".into()).await.is_err() {
+                return Err("the handler has ended its own transaction; hint: remove its COMMIT or ROLLBACK".into());
+            }
             Ok(tx.commit().await?)
         })
     }

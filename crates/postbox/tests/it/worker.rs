@@ -22,14 +22,14 @@ pub(crate) const COLUMNS: &str =
 /// In the worker's transaction, this error is not the event's fault. It is retried shortly, and uses no attempt.
 const CONFLICT: &str = "DO 'BEGIN RAISE serialization_failure; END'";
 
-async fn pool_of(connections: u32) -> PgPool {
+pub(crate) async fn pool_of(connections: u32) -> PgPool {
     let db = Db::fresh(PgVersion::installed()).await;
     PgPoolOptions::new().max_connections(connections).connect_lazy(&db.url).unwrap()
 }
 
 /// Creates a consumer with events of the type `placed`, each of its own aggregate. A failure makes one dead.
 /// The consumer's policy allows a handler's own COMMIT, and its leases outlast the test.
-async fn fill(pool: &PgPool, consumer: &str, events: usize) -> Worker<sqlx::Postgres> {
+pub(crate) async fn fill(pool: &PgPool, consumer: &str, events: usize) -> Worker<sqlx::Postgres> {
     let sql = format!(
         "SELECT postbox.subscribe('{consumer}');
 
@@ -51,7 +51,7 @@ async fn fill(pool: &PgPool, consumer: &str, events: usize) -> Worker<sqlx::Post
 }
 
 /// The consumer, the state and the attempts of each event that is not applied.
-async fn left(pool: &PgPool) -> Vec<String> {
+pub(crate) async fn left(pool: &PgPool) -> Vec<String> {
     let sql = "
         SELECT concat_ws(' ', consumer, state, attempts)
         FROM postbox.queue_event

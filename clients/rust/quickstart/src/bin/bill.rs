@@ -1,9 +1,7 @@
 use postbox::TypedEvent;
-use postbox::worker::{Declaration, HandlerError, QueuedEvent, Worker};
+use postbox::worker::{Consumer, HandlerError, QueuedEvent};
 use shop::OrderPlaced;
 use sqlx::{PgPool, PgTransaction};
-use std::time::Duration;
-use tokio::signal::unix::{SignalKind, signal};
 
 async fn bill(tx: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
     let Some(order) = event.typed::<OrderPlaced>()? else {
@@ -19,20 +17,6 @@ async fn bill(tx: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), Han
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     tracing_subscriber::fmt::init();
 
-    let mut sigterm = signal(SignalKind::terminate())?;
-    let mut ctrl_c = signal(SignalKind::interrupt())?;
-    let stop = async {
-        tokio::select! {
-            _ = sigterm.recv() => {}
-            _ = ctrl_c.recv() => {}
-        }
-    };
-
     let pool = PgPool::connect_lazy(&std::env::var("DATABASE_URL")?)?;
-    let worker = Worker::new(pool, "billing")
-        .declare(Declaration::types([OrderPlaced::TYPE]))
-        .strict(true)
-        .timeout(Duration::from_secs(60))
-        .shutdown_timeout(Duration::from_secs(20));
-    Ok(worker.run(stop, bill).await?)
+    Ok(Consumer::new(pool, "billing", &[OrderPlaced::TYPE]).run(bill).await?)
 }
