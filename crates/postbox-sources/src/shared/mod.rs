@@ -22,3 +22,4 @@ pub(crate) mod presence;
 pub(crate) mod probe;
 pub(crate) mod size_limit;
 pub(crate) mod source;
+pub(crate) mod timers;

@@ -9,7 +9,7 @@ use super::maintenance::Maintenance;
 use super::rows::{Detail, Fetcher};
 use super::state::held::HeldRows;
 use crate::shared::lease::Holder;
-use crate::shared::{orphans, size_limit};
+use crate::shared::{orphans, size_limit, timers};
 use postbox_engine::{HeldId, HeldPage, HeldQuery, Loaded, SourceError};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,7 +44,9 @@ impl HeldEvents {
 
     /// The aggregates that held rows other than the `known` ones hold up, and the time until the next row is due.
     pub(super) async fn load(&self, known: &[HeldId]) -> Result<Loaded, SourceError> {
-        self.rows().load(self.lease.config.policy, known).await
+        let mut loaded = self.rows().load(self.lease.config.policy, known).await?;
+        loaded.next_due = loaded.next_due.map(|due| due.min(timers::WAIT_MAX));
+        Ok(loaded)
     }
 
     /// The held events that may be sent now. Orphans are reported to the maintenance instead. `obstacles` receives the
@@ -56,10 +58,13 @@ impl HeldEvents {
     ) -> Result<HeldPage, SourceError> {
         let (mut page, orphans) = Box::pin(self.rows().page(&self.fetcher, query, obstacles)).await?;
 
-        // If the maintenance is busy, the report is dropped. Make the engine query again soon, to find the orphans
-        // again.
-        if !orphans.is_empty() && self.orphans.try_send(orphans).is_err() {
-            page.next_due = Some(page.next_due.map_or(orphans::INTERVAL, |due| due.min(orphans::INTERVAL)));
+        page.next_due = page.next_due.map(|due| due.min(timers::WAIT_MAX));
+
+        // The engine must query again soon. The report is dropped if the maintenance is busy, and a postponed timer is
+        // due later.
+        if !orphans.is_empty() {
+            drop(self.orphans.try_send(orphans));
+            page.next_due.get_or_insert(orphans::INTERVAL);
         }
         Ok(page)
     }

@@ -1,12 +1,13 @@
-//! Background work of the relay that holds a lease: discards held events whose row is gone, and deletes expired rows.
-//! It has a connection of its own, so it never delays delivery.
+//! Background work of the relay that holds a lease: discards held events whose row is gone, moves changed timers,
+//! and deletes expired rows. It has a connection of its own, so it never delays delivery.
 //!
 //! An event is held while a row of `table_held` tracks its delivery, for example for a retry. An orphan is a held row
 //! whose row in the source table was deleted, or was marked as published by someone else.
 
 use super::mapping::Mapping;
-use super::state::held::with_ids;
+use super::state::held::{HeldRows, with_ids};
 use super::state::operation::{BATCH, Operation};
+use super::state::timers::Rotation;
 use super::state::{FINISHED, lease, retention};
 use crate::admin::acts::{Act, Done, Moment};
 use crate::config::SourceConfig;
@@ -37,11 +38,12 @@ pub(super) struct Maintenance {
     connection: Option<Connection>,
     /// For each of `SEARCHED_STATES`, the order key and the id after which the next search for orphans continues.
     searched_through: [(i64, i64); 2],
+    timers: Rotation,
 }
 
 impl Maintenance {
     pub(super) fn new(mapping: Arc<Mapping>, config: Arc<SourceConfig>) -> Maintenance {
-        Maintenance { mapping, config, connection: None, searched_through: [SEARCH_START; 2] }
+        Maintenance { mapping, config, connection: None, searched_through: [SEARCH_START; 2], timers: Rotation::START }
     }
 
     /// Runs until it is aborted. `suspects` receives the held rows for which the relay found no event.
@@ -69,7 +71,7 @@ impl Maintenance {
 
             if reported.is_some() || search_at <= Instant::now() {
                 search_at = Instant::now() + search_interval;
-                if let Err(error) = self.discard_orphans(reported).await {
+                if let Err(error) = self.check_held_rows(reported).await {
                     tracing::warn!(stream = %self.config.stream, %error, "could not check the held events");
                 }
             }
@@ -121,6 +123,15 @@ impl Maintenance {
 
     fn operation<'a>(&'a self, connection: &'a Connection, act: &'a Act) -> Operation<'a> {
         Operation { connection, mapping: &self.mapping, stream: &self.config.stream, act, done: Done::default() }
+    }
+
+    async fn check_held_rows(&mut self, reported: Option<Vec<HeldId>>) -> Result<(), SourceError> {
+        let connection = self.take_connection().await?;
+        let held = HeldRows { connection: &connection, mapping: &self.mapping, stream: &self.config.stream };
+        self.timers.follow(&held, reported.as_deref()).await?;
+        self.connection = Some(connection);
+
+        self.discard_orphans(reported).await
     }
 
     /// Discards the orphans among the `reported` rows. With `None`, searches the next retry and dead rows instead,

@@ -120,10 +120,13 @@ impl Ready {
         self.id.1 == 0
     }
 
-    /// The row in the source table, unless it was deleted, or was marked as published by someone else.
+    /// The row in the source table, unless it was deleted, was marked as published by someone else, or is a timer that has
+    /// been postponed.
     fn source_row<'a>(&self, fetch: &'a Fetch) -> Option<&'a Fetched> {
         let must_be_pending = self.is_first_delivery() && !self.is_marked;
-        fetch.rows.get(&self.row_key).filter(|row| !must_be_pending || row.is_pending())
+        let is_postponed = |row: &Fetched| self.state == HeldState::Delayed && row.delayed_until().is_some();
+
+        fetch.rows.get(&self.row_key).filter(|row| (!must_be_pending || row.is_pending()) && !is_postponed(row))
     }
 
     /// Each event gets its own page, so that a long-lived event does not keep the others in memory.
@@ -147,7 +150,7 @@ fn pending_keys(ready: &[Ready], fetch: &Fetch) -> Vec<String> {
 
 impl HeldRows<'_> {
     /// `table_held WHERE ..` for the stream's rows, to be continued with `AND`. MySQL is forced to use `index`.
-    fn rows(&self, index: &str) -> String {
+    pub(super) fn rows(&self, index: &str) -> String {
         let held = self.mapping.table.side_table("held");
         let force_index = self.mapping.dialect.force_index(index);
         let stream = self.mapping.dialect.literal(self.stream);
@@ -239,8 +242,8 @@ impl HeldRows<'_> {
 
     /// The held events that may be sent now.
     ///
-    /// Also returns the ready rows whose event was deleted, or was marked as published by someone else. `obstacles` tells
-    /// which of some pending rows cannot be marked, and why.
+    /// Also returns the ready rows whose event was deleted, postponed, or marked as published by someone else.
+    /// `obstacles` tells which of some pending rows cannot be marked, and why.
     pub(crate) async fn page<F: Future<Output = Result<HashMap<String, String>, SourceError>>>(
         &self,
         fetcher: &Fetcher,

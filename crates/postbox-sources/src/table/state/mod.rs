@@ -17,6 +17,7 @@ pub(super) mod restore;
 pub(super) mod retention;
 pub(super) mod schema;
 pub(super) mod start;
+pub(super) mod timers;
 
 /// The SQL list of the states in which a held event is finished. Its row is then no longer hidden from the reader.
 pub(super) const FINISHED: &str = "('done', 'discarded')";

@@ -7,6 +7,7 @@
 //! replay request, and a negative value marks a dead letter, the message that reports a dead event.
 
 use crate::outbox::postgres::schema::event_row::{push_event, sent_columns, stored_columns};
+use crate::shared::timers;
 use futures_util::TryStreamExt;
 use postbox::schema::quote;
 use postbox_engine::{HeldEvent, HeldId, HeldPage, HeldQuery, Letter, Loaded, PageBuilder, SourceError};
@@ -223,6 +224,19 @@ pub(crate) fn event_exists_sql(schema: &str) -> String {
     format!("EXISTS (SELECT FROM {schema}.outbox o WHERE o.id = h.id AND o.event_id = h.event_id OFFSET 0)")
 }
 
+/// Like [`event_exists_sql`], and the event is no timer that has been postponed. Such a row stays due until `timers`
+/// moves it.
+fn is_sendable_sql(schema: &str) -> String {
+    format!(
+        "EXISTS (
+           SELECT FROM {schema}.outbox o
+           WHERE o.id = h.id AND o.event_id = h.event_id
+             AND (h.state = 'delayed' AND o.available_at > greatest(h.due_at, statement_timestamp())) IS NOT TRUE
+           OFFSET 0
+         )"
+    )
+}
+
 /// Whether `table`, which is the outbox or a partition, has an event with the id of the held row `h`.
 ///
 /// To the planner, all indexes of a drained table cost the same. The order selects the primary key, and with `=` in
@@ -293,25 +307,29 @@ fn load_sql(schema: &str) -> String {
     )
 }
 
-/// Selects the database's time, and the time from then until the first row is due. Both are in microseconds. The second
-/// is negative if that row is overdue, null if no row has a due time, and at most 100 years.
+/// Selects the database's time, and the time from then until the relay must look again. Both are in microseconds. The
+/// second is negative if a row is overdue, and null if no row has a due time.
 fn next_due_sql(schema: &str) -> String {
     let not_skipped = not_listed_sql("$3", "$4");
-    let event_exists = event_exists_sql(schema);
+    let is_sendable = is_sendable_sql(schema);
+    let wait_max_us = timers::WAIT_MAX.as_micros();
+    let scheduled = format!("{schema}.held h WHERE stream = $1 AND shard = $2 AND {HAS_DUE_TIME}");
 
     format!(
-        "SELECT (extract(epoch FROM statement_timestamp()) * 1000000)::bigint, (
-           SELECT (
-             extract(epoch FROM least(due_at, statement_timestamp() + interval '100 years') - statement_timestamp())
-             * 1000000
-           )::bigint
-           FROM {schema}.held h
-           WHERE stream = $1 AND shard = $2
-             AND {HAS_DUE_TIME}
-             AND {not_skipped}
-             AND {event_exists}
-           ORDER BY due_at
-           LIMIT 1
+        "SELECT (extract(epoch FROM statement_timestamp()) * 1000000)::bigint, least(
+           (SELECT (
+              extract(epoch FROM least(due_at, statement_timestamp() + interval '1 day') - statement_timestamp()) * 1000000
+            )::bigint
+            FROM {scheduled}
+              AND {not_skipped}
+              AND {is_sendable}
+            ORDER BY due_at
+            LIMIT 1),
+           (SELECT {wait_max_us}::bigint
+            FROM {scheduled}
+              AND {not_skipped}
+            ORDER BY due_at
+            LIMIT 1)
          )"
     )
 }
@@ -355,6 +373,7 @@ impl ReadyRow<'_> {
 fn ready_sql(schema: &str) -> String {
     let not_skipped = not_listed_sql("$3", "$6");
     let event_exists = event_exists_sql(schema);
+    let is_sendable = is_sendable_sql(schema);
     let held = format!(
         "SELECT id, attempts, state, replay, act,
            (extract(epoch FROM failing) * 1000000)::bigint,
@@ -372,7 +391,7 @@ fn ready_sql(schema: &str) -> String {
                AND {HAS_DUE_TIME}
                AND due_at <= statement_timestamp()
                AND {not_skipped}
-               AND {event_exists}
+               AND {is_sendable}
              ORDER BY due_at, id
              LIMIT $5
            ) d

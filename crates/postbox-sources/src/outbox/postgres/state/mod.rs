@@ -16,3 +16,4 @@ pub(super) mod membership;
 pub(super) mod orphans;
 pub(super) mod probe;
 pub(super) mod settle;
+mod timers;

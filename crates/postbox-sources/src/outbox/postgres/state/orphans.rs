@@ -5,6 +5,7 @@
 //! event's aggregate.
 
 use super::held::event_exists_sql;
+use super::timers::Rotation;
 use crate::outbox::postgres::options::PostgresOptions;
 use crate::outbox::postgres::schema::layout::Layout;
 use crate::shared::orphans::{self, INTERVAL, REASON, ROWS_MAX};
@@ -25,13 +26,14 @@ struct ScanPosition {
 /// A scan position that sorts before every row.
 const START: ScanPosition = ScanPosition { key: i64::MIN, id: i64::MIN };
 
-/// Searches for orphans periodically until the lease term ends.
+/// Searches for orphans and changed timers periodically until the lease term ends.
 pub(crate) async fn run(session: Arc<Session>, options: Arc<PostgresOptions>, layout: Layout) {
     let mut after = START;
+    let mut timers = Rotation::start();
 
     loop {
         tokio::time::sleep(INTERVAL).await;
-        if let Err(error) = search(&session, &options, &layout, &mut after).await {
+        if let Err(error) = search(&session, &options, &layout, &mut after, &mut timers).await {
             tracing::debug!(%error, "the search for deleted events failed and will be repeated");
         }
     }
@@ -43,17 +45,27 @@ async fn search(
     options: &PostgresOptions,
     layout: &Layout,
     after: &mut ScanPosition,
+    timers: &mut Rotation,
 ) -> Result<(), SourceError> {
     loop {
-        let ids = find(session, options, after).await?;
-        if !discard(session, options, layout, &ids).await? {
-            return Ok(());
+        let Found { ids, has_due_times } = find(session, options, after).await?;
+        if discard(session, options, layout, &ids).await? {
+            continue;
         }
+
+        return if has_due_times { timers.follow(session, options).await } else { Ok(()) };
     }
 }
 
-/// Returns the ids of the orphans in one batch of rows. Advances the scan position `after`, which wraps at the end.
-async fn find(session: &Session, options: &PostgresOptions, after: &mut ScanPosition) -> Result<Vec<i64>, SourceError> {
+struct Found {
+    /// The orphans in one batch of rows.
+    ids: Vec<i64>,
+    /// Whether any row of the shard has a due time. Most shards have none, and so need no search for changed timers.
+    has_due_times: bool,
+}
+
+/// Checks one batch of rows. Advances the scan position `after`, which wraps at the end.
+async fn find(session: &Session, options: &PostgresOptions, after: &mut ScanPosition) -> Result<Found, SourceError> {
     let find_orphans = find_sql(&quote(&options.schema));
     let stream = &*options.stream;
     let parameters: [&(dyn ToSql + Sync); 4] = [&stream, &options.shard, &after.key, &after.id];
@@ -64,11 +76,11 @@ async fn find(session: &Session, options: &PostgresOptions, after: &mut ScanPosi
     let last_scanned: Option<Vec<i64>> = row.get(1);
 
     *after = last_scanned.map_or(START, |last| ScanPosition { key: last[0], id: last[1] });
-    Ok(ids)
+    Ok(Found { ids, has_due_times: row.get(2) })
 }
 
 /// Checks the rows that are due, and the next batch of rows after the key $3 and id $4. Selects the orphans' ids, and
-/// the key and id of the batch's last row if the batch is full.
+/// the key and id of the batch's last row if the batch is full, and whether any row has a due time.
 ///
 /// The two lists of states match the partial indexes `held_due` and `held_key`.
 fn find_sql(schema: &str) -> String {
@@ -95,7 +107,8 @@ fn find_sql(schema: &str) -> String {
          )
          SELECT
            ARRAY(SELECT id FROM (TABLE due UNION TABLE next) h WHERE NOT {event_exists}),
-           (SELECT ARRAY[key, id] FROM next ORDER BY key, id OFFSET {ROWS_MAX} - 1)"
+           (SELECT ARRAY[key, id] FROM next ORDER BY key, id OFFSET {ROWS_MAX} - 1),
+           (SELECT true FROM ({held} AND state IN ('retry', 'delayed', 'replay') ORDER BY due_at LIMIT 1) first) IS TRUE"
     )
 }
 

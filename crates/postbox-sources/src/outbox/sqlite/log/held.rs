@@ -13,6 +13,7 @@ use crate::outbox::sqlite::connection::{Database, clock, millis};
 use crate::outbox::sqlite::log::cursor::age_ms;
 use crate::outbox::sqlite::log::page;
 use crate::outbox::sqlite::options::Options;
+use crate::shared::timers;
 use postbox_engine::{
     Changes, DeadPolicy, HeldEvent, HeldId, HeldPage, HeldQuery, HeldState, Letter, Loaded, PageBuilder,
 };
@@ -23,6 +24,11 @@ use std::time::Duration;
 const IDS_FROM_JSON: &str = "SELECT value ->> 0 AS id, value ->> 1 AS replay FROM json_each";
 /// SQL condition: the event of held row `h` still exists.
 pub(crate) const EVENT_EXISTS: &str = r#"EXISTS (SELECT 1 FROM "postbox_outbox" e WHERE e.id = h.id)"#;
+/// Like [`EVENT_EXISTS`], and the event is no timer that has been postponed. Such a row stays due until `timers` moves it.
+const IS_SENDABLE: &str = r#"EXISTS (
+  SELECT 1
+  FROM "postbox_outbox" e
+  WHERE e.id = h.id AND (h.state = 'delayed' AND e.available_at > max(h.due_at, {now})) IS NOT TRUE)"#;
 
 /// Writes one held row. A delayed row is due at its event's `available_at`, and other rows `?6` milliseconds from now.
 /// If `act` differs, an operator has changed the row since the relay read it. That change stays, unless the relay
@@ -199,7 +205,7 @@ fn ready_sql() -> String {
             WHERE h.stream = ?1
               AND h.due_at <= {{now}}
               AND (h.id, h.replay) NOT IN (SELECT id, replay FROM skip)
-              AND {EVENT_EXISTS}
+              AND {IS_SENDABLE}
             ORDER BY h.due_at, h.id
             LIMIT ?2)
           UNION ALL
@@ -267,7 +273,7 @@ fn letter(database: &Database, connection: &Connection, stream: &str, (id, repla
     Ok(statement.query_row(params![stream, id, replay], from_row).optional()?.unwrap_or_default())
 }
 
-/// Milliseconds until the next held event outside `skip` is due; negative if it is overdue.
+/// Milliseconds until the relay must look for due events outside `skip` again; negative if one is overdue.
 fn next_due_ms(
     database: &Database,
     connection: &Connection,
@@ -279,15 +285,23 @@ fn next_due_ms(
 }
 
 fn next_due_sql() -> String {
-    format!(
-        r#"SELECT h.due_at - {{now}}
-        FROM "postbox_held" h
+    let wait_max_ms = timers::WAIT_MAX.as_millis();
+    let scheduled = format!(
+        r#""postbox_held" h
         WHERE h.stream = ?1
           AND h.due_at IS NOT NULL
-          AND (h.id, h.replay) NOT IN ({IDS_FROM_JSON}(?2))
-          AND {EVENT_EXISTS}
-        ORDER BY h.due_at
-        LIMIT 1"#
+          AND (h.id, h.replay) NOT IN ({IDS_FROM_JSON}(?2))"#
+    );
+
+    format!(
+        "SELECT coalesce((
+          SELECT min(h.due_at - {{now}}, {wait_max_ms})
+          FROM {scheduled}
+            AND {IS_SENDABLE}
+          ORDER BY h.due_at
+          LIMIT 1), {wait_max_ms})
+        FROM {scheduled}
+        LIMIT 1"
     )
 }
 

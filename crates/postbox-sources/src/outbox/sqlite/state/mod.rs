@@ -3,3 +3,4 @@
 pub(super) mod operation;
 pub(super) mod orphans;
 pub(super) mod replay;
+mod timers;

@@ -4,6 +4,7 @@
 //! checks the rows that are due. It also checks one page of the rows in each blocking state, and the next search
 //! continues after that page (the rotation). A row's `key` is the hash of its aggregate.
 
+use super::timers::{self, Rotation};
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
 use crate::outbox::sqlite::log::held::EVENT_EXISTS;
@@ -27,11 +28,12 @@ pub(crate) struct Orphans {
     due: Instant,
     /// The position of the rotation in each of [`STATES`].
     after: [(i64, i64); STATES.len()],
+    timers: Rotation,
 }
 
 impl Orphans {
     pub(crate) fn new() -> Orphans {
-        Orphans { due: Instant::now() + INTERVAL, after: [START; STATES.len()] }
+        Orphans { due: Instant::now() + INTERVAL, after: [START; STATES.len()], timers: Rotation::start() }
     }
 
     /// Searches if a search is due. A bulk DELETE leaves many orphans, so a search that finds any is repeated at once.
@@ -47,7 +49,29 @@ impl Orphans {
             Err(error) => tracing::debug!(%error, "the search for deleted events failed and will be repeated"),
         }
 
+        match self.follow_timers(database, options) {
+            Ok(true) => return,
+            Ok(false) => {}
+            Err(error) => tracing::debug!(%error, "the search for changed timers failed and will be repeated"),
+        }
+
         self.due = Instant::now() + INTERVAL;
+    }
+
+    /// Like [`Orphans::round`], for the timers whose `available_at` has changed. Returns whether there were any.
+    fn follow_timers(&mut self, database: &Database, options: &Options) -> Result<bool, SourceError> {
+        let stream = &options.stream;
+        let ids = database.run("search for changed timers", |c| self.timers.find(database, c, stream))?;
+        if ids.is_empty() {
+            return Ok(false);
+        }
+
+        database.with_lock_timeout(LOCK_TIMEOUT, |database| {
+            database.transact("move timers", TransactionBehavior::Immediate, |c| {
+                timers::reschedule(database, c, stream, &ids)
+            })
+        })?;
+        Ok(true)
     }
 
     /// Finds orphans without the write lock, and takes it only to discard them. Returns their ids.
