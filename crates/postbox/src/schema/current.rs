@@ -23,7 +23,7 @@ pub const POSTGRES: &[Files] = &[
     (
         "queue",
         files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "report", "failures", "operations", "copies", "lists", "unhandled", "warnings"),
+            "declare", "report", "failures", "operations", "copies", "lists", "unhandled", "warnings", "mistakes"),
     ),
 ];
 
@@ -34,7 +34,7 @@ pub const MYSQL: &[Files] = &[
     (
         "queue",
         files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "report", "failures", "operations", "lists", "unhandled", "warnings"),
+            "declare", "report", "failures", "operations", "lists", "unhandled", "warnings", "mistakes"),
     ),
 ];
 

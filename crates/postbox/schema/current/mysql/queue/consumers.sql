@@ -30,6 +30,16 @@ BEGIN
   ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
 END;;
 
+-- Makes a relay without a sink keep events in the outbox until the first consumer subscribes, instead of printing them.
+-- `postbox setup` calls this.
+CREATE PROCEDURE {schema}.expect_consumers()
+MODIFIES SQL DATA
+BEGIN
+  INSERT INTO {schema}.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('setup', 1, '', 1, utc_timestamp())
+  ON DUPLICATE KEY UPDATE version = version;
+END;;
+
 -- Ends a subscription. The consumer keeps the events that it has already received.
 CREATE PROCEDURE {schema}.unsubscribe(name text CHARACTER SET utf8mb4)
 MODIFIES SQL DATA

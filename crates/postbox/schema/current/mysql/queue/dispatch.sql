@@ -23,7 +23,7 @@ BEGIN
 
   INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at)
   VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6))
-  ON DUPLICATE KEY UPDATE held = holding, seen_at = utc_timestamp(6);
+  ON DUPLICATE KEY UPDATE concurrency = slots, held = holding, seen_at = utc_timestamp(6);
 
   SELECT count(*) INTO is_stale
   FROM {schema}.queue_declaration d

@@ -147,6 +147,7 @@ BEGIN
 
     IF must_warn THEN
       CALL {schema}.queue_warnings(who, types, late, notices);
+      CALL {schema}.queue_mistakes(who, caller, is_fresh IS NULL, notices);
     END IF;
 
     IF may_end THEN

@@ -30,6 +30,18 @@ BEGIN
   WHERE c.is_subscribed IS NOT TRUE;
 END $body$;
 
+-- Makes a relay without a sink keep events in the outbox until the first consumer subscribes, instead of printing them.
+-- `postbox setup` calls this.
+CREATE FUNCTION {schema}.expect_consumers()
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  INSERT INTO {schema}.migration (part, version, checksum)
+  VALUES ('setup', 1, '')
+  ON CONFLICT DO NOTHING;
+END $body$;
+
 -- Ends a subscription. The consumer keeps the events that it has already received.
 CREATE FUNCTION {schema}.unsubscribe(consumer text)
 RETURNS void

@@ -29,7 +29,7 @@ BEGIN
   INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, seen_at, due_from)
   VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from)
   ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
-  SET held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
+  SET concurrency = excluded.concurrency, held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
 
   -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
   UPDATE {schema}.queue_declaration

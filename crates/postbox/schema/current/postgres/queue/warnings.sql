@@ -39,6 +39,10 @@ BEGIN
     RETURN;
   END IF;
 
+  RETURN QUERY
+  SELECT *
+  FROM {schema}.queue_mistakes(consumer, worker);
+
   late := ARRAY(
     SELECT {schema}.queue_returning(consumer, types, w.started_at)
     FROM {schema}.queue_worker w
