@@ -8,7 +8,11 @@ import (
 	"strings"
 )
 
-const enableCommitOrder = `DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true); END $postbox$;` + "\n"
+// lastSteps turn commit order on, and make events wait for the first consumer.
+var lastSteps = map[string]string{
+	"postgres": `DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true), "postbox".expect_consumers(); END $postbox$;` + "\n",
+	"mysql":    "CALL `postbox`.expect_consumers();\nCOMMIT;\n",
+}
 
 // SetupSQL returns the script that installs what publishers and consumers need in the schema "postbox": the outbox and
 // the queue. database is "postgres" or "mysql". To run the script through a driver, use [SetupStatements].
@@ -57,9 +61,5 @@ func setupScripts(database string) ([]string, error) {
 		}
 		scripts = append(scripts, script)
 	}
-
-	if database == "postgres" {
-		scripts = append(scripts, enableCommitOrder)
-	}
-	return scripts, nil
+	return append(scripts, lastSteps[database]), nil
 }

@@ -3,7 +3,12 @@
 import { SCRIPTS } from "./generated/scripts.js";
 import type { SchemaPart } from "./sql/failure.js";
 
-const COMMIT_ORDER = 'DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true); END $postbox$;\n';
+/** These turn commit order on, and make events wait for the first consumer. */
+const LAST_STEPS = {
+  postgres:
+    'DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true), "postbox".expect_consumers(); END $postbox$;\n',
+  mysql: "CALL `postbox`.expect_consumers();\nCOMMIT;\n",
+};
 
 /**
  * Returns the SQL of `postbox setup` for the schema `postbox`: the outbox, the queue, and on PostgreSQL commit order.
@@ -20,8 +25,7 @@ export function setupSql(database: "postgres" | "mysql"): string {
     throw new RangeError('SQLite has no queue, so it has no setup; hint: use schemaSql("sqlite", "outbox")');
   }
 
-  const parts = schemaSql(database, "outbox") + schemaSql(database, "queue");
-  return database === "postgres" ? parts + COMMIT_ORDER : parts;
+  return schemaSql(database, "outbox") + schemaSql(database, "queue") + LAST_STEPS[database];
 }
 
 /**

@@ -13,7 +13,7 @@ const STATES = {
   skipped: "Skipped: the stream began after this event",
   retry: "Waiting for the next attempt",
   waiting: "Waiting behind an earlier event of its aggregate",
-  delayed: "Scheduled for later",
+  delayed: "Scheduled for",
   dead: "Dead: it stays here until you retry or discard it",
   replay: "Queued for replay",
   discarded: "Discarded",
@@ -43,7 +43,7 @@ function step(state, title, at, ...details) {
  * @param {EventDetail} event
  * @param {Trace} trace
  */
-function timeline(session, { event_id, written_at, failures }, trace) {
+function timeline(session, { event_id, written_at, due_at, failures }, trace) {
   const { stream, state, published_at, relay, attempts, stack, operator } = trace;
   const error = stack ? `${trace.error?.split("\n")[0]}\n${stack}` : trace.error;
   const isConsumer = session.consumers.includes(stream);
@@ -58,6 +58,7 @@ function timeline(session, { event_id, written_at, failures }, trace) {
     published_at && relay && h("p", "muted", `Relay ${relay}`),
     operator && h("p", "muted", `Last operation: ${operator}`),
   ];
+  const at = state === "delayed" ? due_at : published_at;
   const selection = new URLSearchParams({ id: event_id, stream, state });
   const buttons = verbsFor(state).map((verb) => operationButton(session, verb, selection));
   const title = h("h2", "", stream ? `${isConsumer ? "Consumer" : "Stream"} ${stream}` : "Delivery", badge(state));
@@ -66,7 +67,7 @@ function timeline(session, { event_id, written_at, failures }, trace) {
     "timeline",
     isConsumer ? step("", "Received", trace.written_at) : step("", "Written", written_at),
     ...steps,
-    step(state, (isConsumer ? CONSUMER_STATES : STATES)[state] ?? state, published_at, ...details),
+    step(state, (isConsumer ? CONSUMER_STATES : STATES)[state] ?? state, at, ...details),
   );
   return h("section", "card", h("header", "", title, h("div", "tools", ...buttons)), list);
 }

@@ -90,7 +90,8 @@ function filterForm(parameters, session) {
 }
 
 /** @param {Listed} event */
-function row({ event_id, event_type, aggregate_type, aggregate_id, stream, state, attempts, written_at, error }) {
+function row(event) {
+  const { event_id, event_type, aggregate_type, aggregate_id, stream, state, attempts, written_at, due_at, error } = event;
   const aggregate = `${aggregate_type}/${aggregate_id}`;
   const id = h("span", "id", event_id);
   return [
@@ -103,7 +104,7 @@ function row({ event_id, event_type, aggregate_type, aggregate_id, stream, state
     ),
     aggregate_type ? searchLink({ aggregate }, h("span", "cut", aggregate)) : "–",
     stream || "–",
-    badge(state),
+    due_at ? h("span", "", badge(state), " until ", time(due_at)) : badge(state),
     attempts ? String(attempts) : "",
     error && h("span", { className: "cut wide", title: error }, error),
   ];

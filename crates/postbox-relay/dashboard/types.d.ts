@@ -156,6 +156,7 @@ interface EventSummary {
   aggregate_type: string;
   aggregate_id: string;
   written_at: string;
+  due_at: string | null;
 }
 
 interface Listed extends EventSummary {

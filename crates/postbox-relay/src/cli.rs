@@ -10,8 +10,8 @@ use crate::commands::scope::Scoped;
 use crate::commands::tenants::Reach;
 use crate::commands::{
     check, completions, config, consumers, dashboard, events, import, init, man, migrate, pause, publish, rebase,
-    receive, reconcile, recover, register, relay, repair, reset_copy, reshard, retire, run, schema, seek, status,
-    tenants, trace, verify,
+    receive, reconcile, recover, register, relay, repair, reset_copy, reshard, retire, run, schema, seek, setup,
+    status, tenants, trace, verify,
 };
 use crate::config::{LogFormat, Settings, log_format};
 use crate::console;
@@ -40,10 +40,10 @@ Exit codes:
 Once `run` has started its application, it exits with the application's code.
 
 Examples:
-  postbox run --migrate --consumer billing -- python app.py
+  postbox run --setup -- python app.py
   postbox relay --demo     # generate orders and print their events
   postbox check            # verify the database and the sinks
-  DATABASE_URL=postgres://me@db/shop postbox migrate";
+  DATABASE_URL=postgres://me@db/shop postbox setup";
 
 /// Delivers committed events from your database to your handlers and brokers
 #[derive(Debug, Parser)]
@@ -75,7 +75,9 @@ enum Command {
     /// Translate another relay's configuration into a postbox.toml
     #[command(subcommand)]
     Import(import::Command),
-    /// Create or upgrade postbox's tables and functions
+    /// Install or upgrade the outbox and the queue, for an application
+    Setup(setup::Args),
+    /// Create or upgrade single parts of postbox's schema
     Migrate(migrate::Args),
     /// Write one event in its own transaction
     Publish(publish::Args),
@@ -232,6 +234,7 @@ impl Command {
     fn reach(&self) -> Reach {
         match self {
             Command::Relay(args) if args.is_once() => Reach::Each,
+            Command::Setup(args) if !args.is_printed() => Reach::Each,
             Command::Migrate(args) if !args.is_printed() => Reach::Each,
             Command::Run(_)
             | Command::Relay(_)
@@ -295,6 +298,7 @@ impl Command {
             Command::Receive(args) => receive::run(settings, &args),
             Command::Events(command) => block_on(events::run(existing(), command)),
             Command::Consumers(args) => block_on(consumers::run(&existing(), args)),
+            Command::Setup(args) => block_on(setup::run(&service(), &args)),
             Command::Migrate(args) => block_on(migrate::run(&service(), &args)),
             Command::Publish(args) => block_on(publish::run(&existing(), &args)),
             Command::Status(args) => block_on(status::run(&existing(), &args)),

@@ -17,6 +17,7 @@ mod expiry;
 pub mod failure;
 mod http;
 mod identity;
+mod install;
 mod intercept;
 mod live;
 mod monitor;

@@ -6,14 +6,15 @@
 //! A *stream* delivers one outbox to one sink, while its relay holds a *lease*, a time-limited lock in the database. A
 //! *receiver* moves a broker's messages into a consumer's queue.
 
-use crate::config::{Config, Listen, MAIN_STREAM, Settings};
+use crate::config::{Config, Listen, Settings};
 use crate::dashboard::Dashboard;
 use crate::destinations::Reporters;
 use crate::expiry::Expiry;
 use crate::failure::{Failure, with_causes};
 use crate::http;
+use crate::install::{Installation, install_all};
 use crate::monitor::{self, Monitor};
-use crate::service::{Error, Listing, Service};
+use crate::service::Service;
 use crate::streams::{self, NamedStream};
 use crate::tenants::Tenants;
 use postbox_engine::{SourceError, Stopped, StreamCounters};
@@ -63,57 +64,7 @@ pub async fn run(config: &Config, stop: impl Future<Output = ()> + Send) -> Resu
 /// A database is unavailable, privileges are missing, or the schema is too new for this build. With `[tenants]`, the
 /// other tenants are still migrated, and the error is that of the first tenant that failed.
 pub async fn migrate_with(settings: &Settings) -> Result<(), Failure> {
-    migrate_all(settings, Duration::ZERO).await?.map_or(Ok(()), Err)
-}
-
-/// Like [`migrate_with`], but logs each tenant's failure, and returns the first one inside `Ok`. The consumers count
-/// as declared by a running process for `lifetime`.
-pub(crate) async fn migrate_all(settings: &Settings, lifetime: Duration) -> Result<Option<Failure>, Error> {
-    if settings.tenants.is_none() {
-        return migrate_databases(settings, lifetime).await.map(|()| None);
-    }
-
-    let mut first_failure = None;
-    for tenant in Listing::new(settings)?.read().await? {
-        if let Err(error) = async { migrate_databases(tenant.settings()?, lifetime).await }.await {
-            tracing::warn!(tenant = tenant.name, %error, "could not migrate a tenant");
-            first_failure.get_or_insert(Failure::from(error).of_tenant(&tenant.name));
-        }
-    }
-    Ok(first_failure)
-}
-
-async fn migrate_databases(settings: &Settings, lifetime: Duration) -> Result<(), Error> {
-    let service = Service::new(settings);
-    for database in settings.databases() {
-        if let Some(warning) = service.install_warning(database).await? {
-            tracing::warn!("{warning}");
-        }
-        service.migrate(database, "outbox").await.map_err(|error| error.in_database(database))?;
-    }
-
-    // Even without a configured consumer, install the queue for those that workers or migrations declare later.
-    // `possible_queues` adds the queue beside each outbox whose stream delivers into queues. `prints` means that the sink
-    // is stdout.
-    let mut queues = settings.queues();
-    let main_has_sink = settings.stream.get(MAIN_STREAM).is_some_and(|main| !main.prints());
-    if main_has_sink && queues.is_empty() {
-        queues = settings.possible_queues();
-    }
-
-    for queue in queues {
-        for part in ["inbox", "queue"] {
-            service.migrate(queue, part).await.map_err(|error| error.in_database(queue))?;
-        }
-        // A MySQL dump may have left out the stored routines.
-        service.restore_routines_at_start(queue).await;
-        service.declare_consumers(queue, lifetime).await.map_err(|error| error.in_database(queue))?;
-
-        if let Some(warning) = Service::waiting_workers_warning(queue).await {
-            tracing::warn!("{warning}");
-        }
-    }
-    Ok(())
+    install_all(settings, Installation::Migrate, Duration::ZERO).await?.map_or(Ok(()), Err)
 }
 
 /// [`migrate_with`] for a [`Config`].

@@ -4,6 +4,7 @@
 pub use crate::admin::inbox::{Inbox, InboxUse};
 pub use crate::registry::dialect::{Dialect, MigrateRequest, Unsupported};
 pub use crate::registry::{OwnOutbox, SourceOptions, open_inbox, separate_databases};
+pub use postbox_db::internal::admin::DueTimes;
 pub use postbox_db::internal::admin::destinations::StoredDestinations;
 pub use postbox_db::internal::admin::leases::{HeldLease, LeaseReport, Takeover};
 pub use postbox_db::internal::admin::scan::{NOT_REPLAYABLE, Scanned, Visit};

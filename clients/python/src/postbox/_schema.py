@@ -11,7 +11,15 @@ Part = Literal["outbox", "inbox", "requests", "audit", "queue"]
 
 # Drivers and SQLAlchemy read `%` and `:name` as parameters, and Alembic's offline mode replaces tabs.
 _NEEDS_ESCAPE = re.compile(r"['\\%\x00-\x1f]|:(?! )")
-_COMMIT_ORDER = 'DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true); END $postbox$;\n'
+# These turn commit order on, and make events wait for the first consumer.
+_LAST_STEPS = {
+    "postgres": (
+        "DO $postbox$ BEGIN "
+        'PERFORM "postbox".set_commit_order(true), "postbox".expect_consumers(); '
+        "END $postbox$;\n"
+    ),
+    "mysql": "CALL `postbox`.expect_consumers();\nCOMMIT;\n",
+}
 _NO_QUEUE = "SQLite has no queue, so it cannot be set up for consumers; hint: run `postbox migrate outbox`"
 
 
@@ -27,9 +35,7 @@ def setup_sql(database: Literal["postgres", "mysql"]) -> str:
         unknown = f'postbox has no setup for the database {database!r}; hint: pass "postgres" or "mysql"'
         raise ValueError(_NO_QUEUE if database == "sqlite" else unknown)
 
-    scripts = [schema_sql(database, "outbox"), schema_sql(database, "queue")]
-    if database == "postgres":
-        scripts.append(_COMMIT_ORDER)
+    scripts = [schema_sql(database, "outbox"), schema_sql(database, "queue"), _LAST_STEPS[database]]
     return "\n".join(scripts)
 
 

@@ -1,5 +1,6 @@
 //! The one interface through which commands and monitoring reach any source.
 
+use super::DueTimes;
 use super::pause::{Pause, PauseChange};
 use super::search::{Filter, SearchIndex};
 use super::types::{
@@ -176,6 +177,12 @@ pub trait Admin: Send + Sync {
         Err(unsupported("listing events", self.name()))
     }
 
+    /// When these delayed events are due. An event without a due time is left out.
+    #[doc(hidden)]
+    async fn due_times(&self, events: &[uuid::Uuid]) -> Result<DueTimes, SourceError> {
+        Ok(DueTimes::new())
+    }
+
     /// An event's recent failures in all streams. Empty if the event never failed, or the schema keeps no history.
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         Ok(Vec::new())
@@ -282,7 +289,7 @@ pub trait Admin: Send + Sync {
     }
 
     /// Like [`Admin::migrate_script`], for a database that has version `installed` of the part. MySQL and SQLite need
-    /// it, because their scripts cannot skip the applied versions by themselves.
+    /// it, because their scripts cannot skip the applied versions by themselves. On PostgreSQL, it is only shorter.
     fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
         Err(unsupported("printing an upgrade", self.name()))
     }

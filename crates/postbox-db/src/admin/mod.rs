@@ -24,6 +24,9 @@ pub use types::{
 pub const COPY_HINT: &str = "if this database replaces the original, run `postbox rebase`; if it is for staging, \
      delete what it has inherited with `postbox reset-copy DATABASE`";
 
+/// Times in RFC 3339 format, by event id.
+pub type DueTimes = std::collections::HashMap<String, String>;
+
 /// Microseconds since the Unix epoch, in RFC 3339 format.
 pub fn rfc3339(micros: i64) -> String {
     jiff::Timestamp::from_microsecond(micros).map(|time| format!("{time:.6}")).unwrap_or_default()

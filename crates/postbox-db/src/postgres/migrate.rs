@@ -147,6 +147,16 @@ pub fn script(schema: &str, part: &Part, retention: Duration) -> Result<String, 
 
 /// Like [`script`]. Without a `chosen` retention, the schema keeps the one that it has.
 pub fn script_with(schema: &str, part: &Part, chosen: Option<Duration>) -> Result<String, SourceError> {
+    upgrade_script(schema, part, chosen, 0)
+}
+
+/// Like [`script_with`], without the steps up to the version `installed`. The script fails if that version is missing.
+pub fn upgrade_script(
+    schema: &str,
+    part: &Part,
+    chosen: Option<Duration>,
+    installed: i32,
+) -> Result<String, SourceError> {
     let prelude = prelude_sql(validate_name(schema)?);
     let quoted_schema = quote(schema);
     let part_name = part.name;
@@ -159,13 +169,32 @@ pub fn script_with(schema: &str, part: &Part, chosen: Option<Duration>) -> Resul
          {prelude}"
     );
 
-    for step in part.steps {
+    if let Some(step) = part.steps.iter().rfind(|step| step.version <= installed) {
+        text += &require_step_sql(part, step, schema);
+    }
+    for step in part.steps.iter().filter(|step| step.version > installed) {
         text += &step_unless_applied_sql(part, step, schema);
     }
     if let Some(retention) = chosen.filter(|_| part.name == OUTBOX.name) {
         text += &partitions::set_retention_sql(schema, retention);
     }
     Ok(text + "COMMIT;\n")
+}
+
+/// A `DO` block that fails unless the step is recorded. A later step would otherwise hide that this one has never run.
+fn require_step_sql(part: &Part, step: &Migration, schema: &str) -> String {
+    let schema = quote(schema);
+    let part_name = part.name;
+    let version = step.version;
+
+    format!(
+        "DO $postbox$ BEGIN\n\
+         IF NOT EXISTS (SELECT FROM {schema}.migration WHERE part = '{part_name}' AND version = {version}) THEN\n\
+         RAISE EXCEPTION 'this script needs version {version} of postbox''s {part_name}, which is not recorded here'\n  \
+           USING HINT = 'Print the script without --from. It skips the versions that are installed.';\n\
+         END IF;\n\
+         END $postbox$;\n"
+    )
 }
 
 /// A script cannot know the installed version in advance, so each step looks itself up in the `migration` table.

@@ -2,6 +2,7 @@
 
 use super::consumer::StoredConsumer;
 use crate::database::queue::version;
+use std::time::Duration;
 
 /// The consumers of one database at one moment. It is empty if the queue is missing, or has no subscriptions yet.
 #[derive(Debug, Default)]
@@ -11,6 +12,8 @@ pub struct Roster {
     pub now: i64,
     /// An SQL condition that holds until the roster changes. A batch tests it in the statement that stores it.
     pub(crate) guard: Option<String>,
+    /// Whether `postbox setup` has run, so that events wait for the first consumer.
+    pub expects_consumers: bool,
     /// The queue's version, or 0 without a queue.
     pub(super) version: i32,
 }
@@ -23,6 +26,14 @@ impl Roster {
     /// Otherwise, the queue is too old, and each relay serves the consumers of its own file.
     pub fn has_declarations(&self) -> bool {
         self.version >= version::DECLARATIONS
+    }
+
+    /// How long ago the first consumer was declared.
+    pub(crate) fn age(&self) -> Option<Duration> {
+        let declarations = self.consumers.iter().flat_map(|consumer| &consumer.declarations);
+        let first_at = declarations.map(|declaration| declaration.first_at).min()?;
+
+        u64::try_from(self.now - first_at).ok().map(Duration::from_micros)
     }
 
     pub fn has_queue(&self) -> bool {

@@ -25,8 +25,10 @@ impl Link {
 
         // The digest comes first. After a change between these statements, the guard fails, and the caller reads again.
         let digest = queue.digest_sql(version);
-        let mut statements =
-            vec![format!("SELECT {digest}, {}", queue.dialect.now()), queue.consumer_rows_sql(version)];
+        let is_set_up = format!("EXISTS (SELECT 1 FROM {}.migration WHERE part = 'setup')", queue.schema);
+        let summary = format!("SELECT {digest}, {}, {}", queue.dialect.now(), queue.dialect.flag(&is_set_up));
+
+        let mut statements = vec![summary, queue.consumer_rows_sql(version)];
         statements.extend((version >= version::DECLARATIONS).then(|| queue.declaration_rows_sql()));
 
         let rows = self.query(ACTION, statements.join(";")).await?;
@@ -45,7 +47,12 @@ impl Link {
         for consumer in consumers.iter().filter(|consumer| consumer.unlisted() == Unlisted::KeepNewTypes) {
             guard += &format!(" AND {}", queue.has_filtering_workers_sql(&queue.dialect.literal(&consumer.name)));
         }
-        Ok(Roster { consumers, now, guard: Some(guard), version })
+
+        let expects_consumers = rows[0].flag(2);
+        if consumers.is_empty() && !expects_consumers {
+            guard += &format!(" AND NOT {is_set_up}");
+        }
+        Ok(Roster { consumers, now, guard: Some(guard), expects_consumers, version })
     }
 
     /// Whether the roster would still send the same events to the same consumers.

@@ -86,13 +86,19 @@ impl Link {
         self.transaction(ACTION, statements.collect()).await.map(drop)
     }
 
+    /// Makes events wait for the first consumer, also in a relay that would otherwise print them.
+    pub async fn expect_consumers(&self) -> Result<(), SourceError> {
+        let call = format!("{} {}.expect_consumers()", self.queue.call_sql(), self.queue.schema);
+        self.transaction(ACTION, vec![call]).await.map(drop)
+    }
+
     /// What `--consumer` does on a queue without declarations.
     pub async fn subscribe(&self, consumers: &[&str]) -> Result<(), SourceError> {
         let Queue { schema, dialect, .. } = &*self.queue;
         if self.version().await? < version::SUBSCRIPTIONS {
             return Err(refused(format!(
-                "schema {schema}: the queue is missing, or too old for subscriptions; hint: add --migrate, or run \
-                 `postbox migrate outbox queue`"
+                "schema {schema}: the queue is missing, or too old for subscriptions; hint: add --setup, or run \
+                 `postbox setup`"
             )));
         }
 

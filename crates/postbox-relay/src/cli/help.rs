@@ -3,7 +3,7 @@
 use clap::builder::Styles;
 
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Set up", &["init", "migrate", "check", "config", "import", "verify"]),
+    ("Set up", &["init", "setup", "migrate", "check", "config", "import", "verify"]),
     ("Run", &["run", "relay", "receive", "publish"]),
     ("Find a problem", &["status", "dashboard", "trace", "reconcile"]),
     ("Handle an incident", &["events", "pause", "resume", "seek"]),

@@ -3,7 +3,7 @@
 //! A `Database` here is either an outbox or the consumers' queue (`is_queue`), so one that has both is visited twice.
 //! Side tables hold the relay's state for a source that postbox does not own.
 
-mod script;
+pub(super) mod script;
 
 use super::confirm::Confirm;
 use super::output::for_each_database;
@@ -19,6 +19,8 @@ use std::path::Path;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
+A new application needs only `postbox setup`, which also turns commit order on.
+
 Migrates every configured database. It is safe to repeat, and to run from several processes at once. With [tenants], it
 migrates each tenant, and continues if one fails.
 
@@ -53,7 +55,7 @@ pub(crate) struct Args {
     /// only the relay
     #[arg(long, requires = "print", value_name = "WRITER,RELAY", value_parser = roles)]
     roles: Option<Roles>,
-    /// MySQL, MariaDB and SQLite: print only the migrations after this installed version
+    /// Print only the migrations after this installed version of the part
     #[arg(long, requires = "print", conflicts_with = "roles", value_name = "VERSION")]
     #[arg(value_parser = clap::value_parser!(i32).range(0..))]
     from: Option<i32>,
@@ -107,7 +109,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         }
 
         for part in &parts {
-            report(database, part, service.migrate(database, part).await?);
+            report(database, part, service.migrate(database, part).await?, ["outbox", "queue"].contains(part));
         }
         if let Some(notice) = Service::commit_order_notice(database).filter(|_| parts.contains(&"outbox")) {
             console::notice(&notice);
@@ -186,7 +188,7 @@ impl Args {
 }
 
 /// Asks for confirmation if the application's SQLite is known to be too old for postbox's tables.
-fn confirm_old_sqlite(database: Database<'_>, confirm: Confirm) -> Result<(), Failure> {
+pub(super) fn confirm_old_sqlite(database: Database<'_>, confirm: Confirm) -> Result<(), Failure> {
     /// Version 3.38.0, as the file's header encodes it.
     const SQLITE_MIN: u32 = 3_038_000;
 
@@ -208,9 +210,10 @@ fn last_writer_version(path: &Path) -> Option<u32> {
 }
 
 /// `from` and `to` are the part's versions before and after the migration. `from` is 0 if the part was not installed.
-fn report(database: Database<'_>, part: &str, Migrated { from, to, retention_changed }: Migrated) {
+pub(super) fn report(database: Database<'_>, part: &str, migrated: Migrated, suggests_check: bool) {
+    let Migrated { from, to, retention_changed } = migrated;
     let notice = |message: String| console::notice(&database.label(&message));
-    let next = if ["outbox", "queue"].contains(&part) { "; next: postbox check" } else { "" };
+    let next = if suggests_check { "; next: postbox check" } else { "" };
 
     if database.section.mongodb.is_some() && !retention_changed {
         return match from {

@@ -30,6 +30,7 @@ pub(crate) mod run;
 pub(crate) mod schema;
 pub(crate) mod scope;
 pub(crate) mod seek;
+pub(crate) mod setup;
 pub(crate) mod status;
 pub(crate) mod tenants;
 pub(crate) mod trace;

@@ -40,16 +40,21 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let (mut consumers, streams): (Vec<_>, Vec<_>) =
         traces.into_iter().partition(|trace| service.settings.receive.contains_key(&trace.stream));
 
+    let due_at = service.due_time(event_id, &streams).await;
+
     let mut sent = Vec::new();
     for trace in &streams {
         sent.push((trace, service.sent_to(trace).await));
     }
 
     if args.format.json {
-        print_json(&sent.iter().map(stream_json).chain(consumers.iter().map(consumer_json)).collect())?;
+        let of_streams = sent.iter().map(|sent| stream_json(sent, due_at.as_deref()));
+        print_json(&of_streams.chain(consumers.iter().map(consumer_json)).collect())?;
     } else {
         let destinations = String::from_iter(sent.iter().filter_map(destination_line));
-        let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations);
+        let timer =
+            due_at.map(|time| format!("due at {time}; to cancel it, run `postbox events discard {event_id}`\n"));
+        let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations + &timer.unwrap_or_default());
         let stacks = take_stacks(service, &mut consumers);
         let timeline = has_consumers.then(|| timeline(service, &streams, &consumers) + &stacks);
         print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
@@ -65,9 +70,10 @@ pub(super) fn take_stacks(service: &Service, traces: &mut [Trace]) -> String {
     traces.iter_mut().map(|trace| take_stack(service, &trace.stream, &mut trace.error)).collect()
 }
 
-fn stream_json((trace, sent): &(&Trace, Option<SentTo>)) -> Value {
+fn stream_json((trace, sent): &(&Trace, Option<SentTo>), due_at: Option<&str>) -> Value {
     let mut object = json!(trace);
     object["sent_to"] = json!(sent.as_ref().map(|sent| &sent.destination));
+    object["due_at"] = json!(due_at.filter(|_| trace.state == "delayed"));
     object
 }
 

@@ -10,7 +10,8 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 /// From now on, prints the warnings about the schema, such as a lost grant, whatever `RUST_LOG` says.
 pub(crate) fn print_schema_warnings() {
-    let filter = Targets::new().with_target("postbox_db", Level::WARN);
+    let targets = ["postbox_db", "postbox_relay::service::maintenance", "postbox_relay::service::setup"];
+    let filter = Targets::new().with_targets(targets.map(|target| (target, Level::WARN)));
 
     // With tenants, a command runs once for each, and only its first run installs the subscriber.
     let _ = tracing_subscriber::registry().with(Warnings).with(filter).try_init();

@@ -10,6 +10,7 @@ use super::parameters::Parameters;
 use super::scope::{Scope, Scopes};
 use super::{App, operations, sampler, summary};
 use crate::service::Partial;
+use crate::service::listed_json;
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
@@ -114,7 +115,8 @@ async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Json
     events.truncate(limit);
     app.redact(events.iter_mut().flat_map(|event| &mut event.error));
 
-    Ok(Json(json!({ "events": events, "has_more": has_more, "errors": errors })))
+    let due_times = app.query(async { Ok(service.due_times(&events).await) }).await?;
+    Ok(Json(json!({ "events": listed_json(&events, &due_times), "has_more": has_more, "errors": errors })))
 }
 
 async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut parameters: Parameters) -> JsonResult {

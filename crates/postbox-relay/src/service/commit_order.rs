@@ -45,7 +45,7 @@ impl Service {
 }
 
 /// Whether the database can store the setting, whatever the configuration says.
-fn has_setting(database: Database<'_>) -> bool {
+pub(super) fn has_setting(database: Database<'_>) -> bool {
     // A `memory:` URL selects generated events for benchmarks, and has no database behind it.
     let is_in_memory = database.location().url.starts_with("memory:");
     database.is_own_outbox() && !is_in_memory && Dialect::of(&database.location()) == Dialect::Postgres
@@ -98,8 +98,8 @@ fn finding(key: &str, chosen: Option<bool>, stored: &CommitOrder) -> Finding {
              primary key; a replica applies it, but Debezium sends the event again"
         ),
         (false, _) => format!(
-            "order: writers must update their row before they publish; to allow either order, set {key} = true and \
-             migrate"
+            "order: writers must update their row before they publish; to allow either order, run `postbox setup`, or \
+             set {key} = true and migrate"
         ),
     };
     Finding { ok: true, what, remedy: None }

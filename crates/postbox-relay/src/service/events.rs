@@ -25,6 +25,8 @@ pub(crate) struct EventDetail {
     pub(crate) traces: Vec<Trace>,
     /// Its recent failed attempts, oldest first within each stream.
     pub(crate) failures: Vec<Attempt>,
+    /// When it is due, if a stream delays it.
+    pub(crate) due_at: Option<String>,
 }
 
 impl EventDetail {
@@ -48,6 +50,7 @@ impl EventDetail {
             "headers": serde_json::from_str::<Value>(&event.headers).unwrap_or_else(|_| json!(event.headers)),
             "destination": event.destination,
             "written_at": event.written_at,
+            "due_at": self.due_at,
             "payload": text,
             "payload_base64": bytes,
             "streams": self.traces,
@@ -138,7 +141,7 @@ impl Service {
             let Some(event) = admin.show(&id.to_string()).await? else { return Ok(None) };
             let traces = self.traces(&*admin, id).await?;
             let failures = admin.attempts(&id.to_string()).await?;
-            Ok(Some(EventDetail { event, traces, failures }))
+            Ok(Some(EventDetail { event, traces, failures, due_at: None }))
         });
         let Partial { value, errors } = results.await;
         let mut detail = value.into_iter().find_map(|(_, detail)| detail).ok_or_else(|| self.not_found(id, errors))?;
@@ -149,6 +152,8 @@ impl Service {
             self.query_each(self.settings.queues(), |admin| async move { self.traces(&*admin, id).await }).await;
         detail.traces.retain(|trace| !self.settings.receive.contains_key(&trace.stream));
         detail.traces.extend(of_queues.value.into_iter().flat_map(|(_, traces)| traces));
+
+        detail.due_at = self.due_time(id, &detail.traces).await;
         Ok(detail)
     }
 

@@ -95,7 +95,7 @@ impl Service {
         Ok(objects::restore_routines(&database.location()).await?)
     }
 
-    /// For the option `--migrate`. A failure does not prevent the start, because nothing may need those routines.
+    /// For a start or a setup. A failure does not prevent the start, because nothing may need those routines.
     pub(crate) async fn restore_routines_at_start(&self, database: Database<'_>) {
         match self.restore_routines(database).await {
             Ok(changes) => {

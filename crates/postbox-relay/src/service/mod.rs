@@ -28,6 +28,7 @@ mod roster_checks;
 mod schemas;
 mod search;
 mod seek;
+mod setup;
 mod sources;
 mod status;
 mod survey;
@@ -36,6 +37,7 @@ mod tenant_poolers;
 mod tenants;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 pub(crate) use check::CheckReport;
 pub(crate) use consumers::Consumer;
@@ -52,8 +54,10 @@ pub(crate) use roster::with_stored_consumers;
 pub(crate) use schemas::RegisterRequest;
 pub(crate) use search::{STATES, parse_header, parse_header_name, parse_moment, parse_rate};
 pub(crate) use seek::SeekRequest;
+pub(crate) use setup::SetupStep;
 pub(crate) use sources::{Partial, Service};
 pub(crate) use status::{ShardStatus, Status};
 pub(crate) use survey::{TenantState, TenantStatus, check_tenants, survey};
 pub(crate) use tenant_poolers::check_tenant_poolers;
 pub(crate) use tenants::{Listing, Tenant};
+pub(crate) use timers::{due_time_in, listed_json};

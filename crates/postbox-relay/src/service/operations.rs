@@ -6,10 +6,12 @@
 use super::error::Error;
 use super::search::{self, FAILED_STATES};
 use super::sources::Service;
+use super::timers::DELAYED;
 use crate::config::{Database, show_duration};
 use postbox_queue::internal::REUSED_ID;
 use postbox_sources::acts::{Act, Counts, Done, INCLUDED_RETRY, Moment, Selection, Verb};
 use postbox_sources::admin::{Admin, ErrorMatch, Filter, Progress};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,8 +78,14 @@ impl Service {
         request: OperationRequest,
         progress: Progress<'_>,
     ) -> Result<OperationPlan<'_>, Error> {
-        let OperationRequest { verb, selection, mut filter, to, rate, from_archive, operator, reason } = request;
+        let OperationRequest { verb, mut selection, mut filter, to, rate, from_archive, operator, reason } = request;
         validate(verb, &selection, &filter)?;
+        let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
+
+        // An operator who names a timer wants to cancel it. A wider selection includes timers only on request.
+        if verb == Verb::Discard && !selection.events.is_empty() && selection.states.is_empty() {
+            selection.states = [FAILED_STATES.as_slice(), &[DELAYED]].concat().into_iter().map(String::from).collect();
+        }
 
         let database = match selection.stream.as_ref().or(to.as_ref()) {
             Some(stream) => self.database_of_stream(stream).await?,
@@ -105,7 +113,6 @@ impl Service {
             verb == Verb::Replay && target.is_none_or(|target| target == *name) && stream.has_ignore_rule()
         });
 
-        let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
         // Only the relay's own discard of expired dead events sets `unchanged`.
         let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
         let admin = self.admin(database)?;
@@ -161,8 +168,11 @@ impl Service {
 
         // A retry of failed events neither loses nor repeats any, so the events themselves may say where it applies.
         let selects_failed = selection.states.iter().all(|state| FAILED_STATES.contains(&state.as_str()));
-        if verb == Verb::Retry && selects_failed && candidates.len() > 1 {
-            let affected = self.with_failed_events(&candidates, selection, filter).await?;
+        // So may the ids of a discard.
+        let names_events = verb == Verb::Discard && !selection.events.is_empty();
+
+        if (verb == Verb::Retry && selects_failed || names_events) && candidates.len() > 1 {
+            let affected = self.with_selected_events(verb, &candidates, selection, filter).await?;
             if affected.is_empty() {
                 return Ok(candidates[0]); // its preview reports that no event matches
             }
@@ -175,9 +185,12 @@ impl Service {
         }
     }
 
-    /// The databases in which the selection has a dead or failing event.
-    async fn with_failed_events<'a>(
+    /// The databases in which the selection has an event. The default states are `dead` and `retry`.
+    ///
+    /// A discard must not reach several consumers by accident, so it lists a queue once for each consumer.
+    async fn with_selected_events<'a>(
         &self,
+        verb: Verb,
         databases: &[Database<'a>],
         selection: &Selection,
         filter: &Filter,
@@ -189,11 +202,13 @@ impl Service {
 
         let mut affected = Vec::new();
         for &database in databases {
-            let listed = self.admin(database)?.list_where(&failed, filter, 1).await;
+            let counts_consumers = verb == Verb::Discard && database.is_queue;
+            let limit = if counts_consumers { failed.events.len() * database.consumers().count() + 1 } else { 1 };
+
+            let listed = self.admin(database)?.list_where(&failed, filter, limit).await;
             let events = listed.map_err(|error| Error::from(error).in_database(database))?;
-            if !events.is_empty() {
-                affected.push(database);
-            }
+            let owners = BTreeSet::from_iter(events.iter().map(|event| &event.stream));
+            affected.extend(owners.iter().map(|_| database));
         }
         Ok(affected)
     }

@@ -38,15 +38,17 @@ pub(super) async fn open(database: Database<'_>) -> Result<(Arc<Link>, Roster), 
 }
 
 /// The settings with the stored consumers that the streams deliver to, for a command that shows or changes them. A former
-/// subscriber counts as long as it has events. `None` if there are none.
+/// subscriber counts as long as it has events. `None` if there are none, and the database expects none.
 pub(crate) async fn with_stored_consumers(settings: &Settings) -> Result<Option<Settings>, Error> {
     let mut found: Vec<(String, ReceiveSettings)> = Vec::new();
+    let mut expects_consumers = false;
 
     for stream in settings.stream.keys() {
         let is_filled = settings.tenants.is_none() && settings.fills_queues(stream);
         // `queue_beside` is the queue in the stream's own database, and `targets` are the consumers that it delivers to.
         let Some(database) = settings.queue_beside(stream).filter(|_| is_filled) else { continue };
         let (link, roster) = open(database).await?;
+        expects_consumers |= roster.expects_consumers;
 
         let served = targets(&settings.stream_options(stream), database.name, &roster)?;
         for consumer in &roster.consumers {
@@ -70,7 +72,7 @@ pub(crate) async fn with_stored_consumers(settings: &Settings) -> Result<Option<
             }
         }
     }
-    Ok((!found.is_empty()).then(|| settings.with_consumers(found)))
+    Ok((expects_consumers || !found.is_empty()).then(|| settings.with_consumers(found)))
 }
 
 impl Service {
@@ -84,7 +86,9 @@ impl Service {
 
             let known = current.service.as_ref().unwrap_or(self);
             match read {
-                Ok(Ok(Some(settings))) if settings.receive.keys().ne(known.settings.receive.keys()) => {
+                Ok(Ok(Some(settings)))
+                    if current.service.is_none() || settings.receive.keys().ne(known.settings.receive.keys()) =>
+                {
                     current.service = Some(Arc::new(self.with_settings(&settings)));
                 }
                 Ok(Ok(None)) => current.service = None,

@@ -1,7 +1,7 @@
 //! The rules of `postbox migrate` that differ between the SQL databases.
 
 use crate::admin::Roles;
-use postbox::schema::MYSQL;
+use postbox::schema::{MYSQL, quote};
 use postbox_db::internal::location::Location;
 use postbox_db::internal::mysql;
 
@@ -80,9 +80,6 @@ impl Dialect {
     /// Refuses what this database cannot do. Does not connect.
     pub fn check(self, request: &MigrateRequest<'_>) -> Result<(), Unsupported> {
         match self {
-            Dialect::Postgres if request.installed.is_some() => {
-                unsupported("--from is for MySQL, MariaDB and SQLite", "omit --from")
-            }
             Dialect::Sqlite if !request.is_printed && request.parts.contains(&"queue") => {
                 unsupported("there is no queue for SQLite", "use PostgreSQL, MySQL or MariaDB")
             }
@@ -103,6 +100,17 @@ impl Dialect {
             Some(roles) if part.name == "queue" => mysql_queue_grants(request.schema, roles),
             _ => mysql::script(request.schema, part, request.installed.unwrap_or(0)),
         })
+    }
+
+    /// The statement that makes events wait for the first consumer. It follows the queue's script.
+    pub fn expect_consumers_sql(self, schema: &str) -> String {
+        match self {
+            Dialect::Postgres => {
+                format!("DO $postbox$ BEGIN PERFORM {}.expect_consumers(); END $postbox$;\n", quote(schema))
+            }
+            Dialect::MySql => format!("CALL {}.expect_consumers();\nCOMMIT;\n", mysql::quote(schema)),
+            Dialect::Sqlite => String::new(),
+        }
     }
 
     /// Adapts a script to a migration tool, which begins and commits the transaction itself.

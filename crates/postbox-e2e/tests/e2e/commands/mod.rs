@@ -14,6 +14,8 @@ mod reconcile;
 #[cfg(feature = "server-tests")]
 mod search;
 #[cfg(feature = "server-tests")]
+mod timers;
+#[cfg(feature = "server-tests")]
 mod verify;
 #[cfg(feature = "server-tests")]
 mod version;

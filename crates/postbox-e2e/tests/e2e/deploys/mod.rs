@@ -9,6 +9,7 @@ mod handlers;
 mod handover;
 mod installations;
 mod lists;
+mod mistakes;
 mod oracle;
 mod replica;
 mod seeded;

@@ -40,24 +40,42 @@ impl Recipe {
         format!("{export_url}\nPATH=$PWD/.venv/bin:$PATH")
     }
 
-    /// Starts the worker, and waits until it has written an invoice into `table`.
-    /// `order_id` is JSON, because the recipes use either an integer or a UUID.
-    fn check_worker(&self, table: &str, order_id: serde_json::Value) {
+    /// Starts the worker after two writers have raced, and waits until it has written their invoices into `table`.
+    /// `order_ids` are JSON, because the recipes use either integers or UUIDs.
+    fn check_worker(&self, table: &str, order_ids: [serde_json::Value; 2]) {
+        self.publish_before_updating(&order_ids);
+        let mut worker = self.terminal.start(&format!("{}\n{}", self.environment(), self.commands[1]));
+
+        // `xmin` is the transaction that has written the invoice.
+        let invoices =
+            || self.terminal.sql(&format!("SELECT order_id, total FROM {table} ORDER BY xmin::text::bigint"));
+        until("the orders are billed", || invoices().len() == 2 || worker.has_exited());
+        assert_eq!(invoices(), order_ids.map(|id| [id.to_string().replace('"', ""), "10".into()]));
+
         // `check` verifies the checksums and objects that the framework's migration tool installed.
         // `Terminal` replaces the pages' URL with that of the test's own database.
         self.terminal.run("DATABASE_URL=postgres://shop@localhost/shop postbox check");
 
-        let payload = serde_json::json!({ "id": order_id, "customer": "ann", "total": 10 });
-        self.terminal.sql(&format!("SELECT postbox.publish('order', '1', 'order.placed', '{payload}')"));
-        let mut worker = self.terminal.start(&format!("{}\n{}", self.environment(), self.commands[1]));
-
-        let invoices = || self.terminal.sql(&format!("SELECT order_id, total FROM {table}"));
-        until("the order is billed", || !invoices().is_empty() || worker.has_exited());
-        assert_eq!(invoices(), [[&*order_id.to_string().replace('"', ""), "10"]]);
-
         // Some frameworks end with the signal's exit code after a graceful shutdown.
         worker.signal("TERM");
         assert!([0, 128 + 15].contains(&worker.wait()), "{}", worker.stdout.text());
+    }
+
+    /// Two writers of one aggregate publish, and then update its row. The one that publishes first commits last, and its
+    /// event has the second id of `order_ids`.
+    fn publish_before_updating(&self, order_ids: &[serde_json::Value; 2]) {
+        let [overtaking, overtaken] = order_ids.each_ref().map(|id| {
+            let payload = serde_json::json!({ "id": id, "customer": "ann", "total": 10 });
+            format!("BEGIN; SELECT postbox.publish('order', '1', 'order.placed', '{payload}');")
+        });
+        let update = "UPDATE race SET version = version + 1; COMMIT;";
+
+        self.terminal.sql("CREATE TABLE race AS SELECT 0 AS version");
+        self.terminal.write("overtaking.sql", &format!("{overtaking}\n{update}\n"));
+        self.terminal
+            .write("overtaken.sql", &format!("{overtaken}\n\\! psql \"$DATABASE_URL\" -f overtaking.sql\n{update}\n"));
+        self.terminal
+            .run(&format!("{}\npsql \"$DATABASE_URL\" -v ON_ERROR_STOP=1 -f overtaken.sql", self.environment()));
     }
 }
 
@@ -87,7 +105,7 @@ fn the_pages_code_is_that_of_the_recipes() {
 #[test]
 fn full_tier_django_recipe() {
     let recipe = Recipe::set_up("django", Some("python"), "Ran 3 tests");
-    recipe.check_worker("shop_invoice", 42.into());
+    recipe.check_worker("shop_invoice", [42, 43].map(Into::into));
 
     let terminal = &recipe.terminal;
     let database = &terminal.database;
@@ -101,15 +119,18 @@ fn full_tier_django_recipe() {
 
     let place = "from shop.orders import place_order; place_order('bob', 10)";
     terminal.run(&format!("{environment}\nPGOPTIONS=-crole=writer_{database} python manage.py shell -c \"{place}\""));
-    // `check_worker` has published Ann's event.
-    assert_eq!(terminal.sql("SELECT payload ->> 'customer' FROM postbox.outbox ORDER BY id"), [["ann"], ["bob"]]);
+    // `check_worker` has published Ann's events.
+    assert_eq!(
+        terminal.sql("SELECT payload ->> 'customer' FROM postbox.outbox ORDER BY id"),
+        [["ann"], ["ann"], ["bob"]]
+    );
 }
 
 /// The page's `alembic check` fails if autogenerate would drop postbox's tables.
 #[test]
 fn full_tier_sqlalchemy_recipe() {
-    let order_id = "0193a5c0-7f3a-7000-8000-00000000002a";
-    Recipe::set_up("sqlalchemy", Some("python"), "2 passed").check_worker("invoices", order_id.into());
+    let order_ids = ["0193a5c0-7f3a-7000-8000-00000000002a", "0193a5c0-7f3a-7000-8000-00000000002b"];
+    Recipe::set_up("sqlalchemy", Some("python"), "2 passed").check_worker("invoices", order_ids.map(Into::into));
 }
 
 #[test]
@@ -119,25 +140,26 @@ fn full_tier_python_webhook_recipe() {
 
 #[test]
 fn full_tier_drizzle_recipe() {
-    Recipe::set_up("drizzle", Some("typescript"), "pass 2").check_worker("invoices", 42.into());
+    Recipe::set_up("drizzle", Some("typescript"), "pass 2").check_worker("invoices", [42, 43].map(Into::into));
 }
 
 #[test]
 fn full_tier_nestjs_recipe() {
-    Recipe::set_up("nestjs", Some("typescript"), "pass 2").check_worker("invoices", 42.into());
+    Recipe::set_up("nestjs", Some("typescript"), "pass 2").check_worker("invoices", [42, 43].map(Into::into));
 }
 
 #[test]
 fn full_tier_spring_recipe() {
-    Recipe::set_up("spring", Some("java"), "Tests run: 2, Failures: 0").check_worker("invoices", 42.into());
+    Recipe::set_up("spring", Some("java"), "Tests run: 2, Failures: 0")
+        .check_worker("invoices", [42, 43].map(Into::into));
 }
 
 #[test]
 fn full_tier_rails_recipe() {
-    Recipe::set_up("rails", None, "4 runs").check_worker("invoices", 42.into());
+    Recipe::set_up("rails", None, "4 runs").check_worker("invoices", [42, 43].map(Into::into));
 }
 
 #[test]
 fn full_tier_laravel_recipe() {
-    Recipe::set_up("laravel", None, "OK (4 tests").check_worker("invoices", 42.into());
+    Recipe::set_up("laravel", None, "OK (4 tests").check_worker("invoices", [42, 43].map(Into::into));
 }

@@ -130,7 +130,7 @@ impl Deployment<'_> {
     fn start(&self) -> Running {
         let commands = self.project.start_commands();
         // With `exec`, the test's signals reach postbox instead of the shell.
-        let line = format!("exec '{}' run --migrate -- {}", POSTBOX, commands.service);
+        let line = format!("exec '{}' run --setup -- {}", POSTBOX, commands.service);
 
         let mut shell = toolchains::shell(&line);
         shell.current_dir(self.project.home.file("project")).envs(self.environment.iter().cloned());

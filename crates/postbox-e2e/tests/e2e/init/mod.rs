@@ -58,7 +58,7 @@ impl Project {
     fn start_commands(&self) -> StartCommands {
         // The first listing is the setup, and the second starts the service.
         let listing = self.listings("Run the", "sh").remove(1);
-        let (build, service) = listing.trim_end().split_once("\npostbox run --migrate -- ").unwrap();
+        let (build, service) = listing.trim_end().split_once("\npostbox run --setup -- ").unwrap();
         StartCommands { build: build.into(), service: service.into() }
     }
 
@@ -133,7 +133,7 @@ fn only_a_project_without_a_service_starts_the_relay_alone() {
     let with_service = Project::new(&["--language", "go"]);
     assert_eq!(with_service.start_commands().service, "./service");
     assert!(!with_service.read("README.md").contains("postbox relay"));
-    assert!(with_service.read("RUNBOOK.md").contains("`postbox run --migrate -- ./service`"));
+    assert!(with_service.read("RUNBOOK.md").contains("`postbox run --setup -- ./service`"));
 
     let without_service = Project::new(&["--database", "sqlite"]);
     assert!(without_service.listing("Run the", "sh").ends_with("\npostbox relay\n"));

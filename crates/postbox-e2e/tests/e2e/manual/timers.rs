@@ -18,12 +18,11 @@ struct Recipe {
 extends_site!(Recipe);
 
 impl Recipe {
-    fn new(module: &'static str, consumer: &str) -> Recipe {
+    fn new(module: &'static str) -> Recipe {
         crate::libraries::prepare("python");
 
         let site = Site::new(Server::Postgres);
-        // This creates postbox's tables and subscribes the consumer, so that it gets events before its workers have started.
-        site.folder.ok(&["run", "--migrate", "--consumer", consumer, "--", "/bin/true"]);
+        site.folder.ok(&["setup"]);
         site.sql("CREATE TABLE orders (id text PRIMARY KEY, state text)");
         site.sql("CREATE TABLE reports (night text, orders bigint)");
         Recipe { module, site }
@@ -66,7 +65,7 @@ fn the_pages_code_is_that_of_the_recipes() {
 
 #[test]
 fn python_cancels_only_an_order_that_is_overdue_and_unpaid() {
-    let recipe = Recipe::new("unpaid", "timeouts");
+    let recipe = Recipe::new("unpaid");
     let _running = recipe.start();
 
     recipe.commit(
@@ -82,7 +81,7 @@ fn python_cancels_only_an_order_that_is_overdue_and_unpaid() {
 
 #[test]
 fn python_runs_a_nightly_job_once_however_often_it_is_published() {
-    let recipe = Recipe::new("nightly", "reports");
+    let recipe = Recipe::new("nightly");
     let publish = |time: &str| recipe.commit(&format!("publish_last_night(tx, datetime.fromisoformat('{time}'))"));
 
     // The job is due at 03:00 UTC. These are the same instant in two time zones.

@@ -1,6 +1,7 @@
 //! Tests of `postbox run`, which supervises an application and a relay. The applications here are shell scripts.
 
 mod processes;
+mod setup;
 mod subscribers;
 #[cfg(feature = "server-tests")]
 mod surroundings;

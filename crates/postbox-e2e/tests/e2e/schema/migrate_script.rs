@@ -41,7 +41,6 @@ fn the_dialect_is_stated_and_can_be_chosen() {
         ("--print --dialect oracle", "postgres, mysql, sqlite"),
         ("--print --dialect mysql --no-transaction", "MySQL commits every schema change"),
         ("--print --dialect mysql --from 1 --roles a,b", "cannot be used with"),
-        ("--print --dialect postgres --from 1", "--from is for MySQL"),
     ] {
         Folder::new().shell(&format!("postbox migrate {args}")).failed_with(2, &[problem]);
     }

@@ -24,19 +24,28 @@ use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink, SourceErro
 use postbox_sinks::connector::{Connector, Destinations, Diagnosis};
 use postbox_sinks::internal::receive::BATCH_BYTES;
 use std::collections::{HashMap, HashSet};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Mutex;
+use tokio::time::Instant;
 
-const NO_SUBSCRIBER: &str = "no consumer has subscribed, so events wait in the outbox; hint: add --migrate and \
-    --consumer NAME to `postbox run`, or run `postbox consumers add NAME`";
-const NEEDS_SINK: &str = "consumers have subscribed, but a stream without a sink serves them only if nothing else is \
+const NO_SUBSCRIBER: &str = "no consumer has subscribed, so events wait in the outbox; hint: start a program that has \
+    a `Consumer`, or run `postbox consumers add NAME`; if the queue is missing, run `postbox setup` first";
+const NEEDS_SINK: &str = "this database is for consumers, but a stream without a sink serves them only if nothing else is \
     configured; hint: set sink = \"queue\" under [stream.main]";
 const ROW_DELETED: &str = "the consumer's row was deleted; hint: run `postbox repair`";
 
 /// The wait before an event is tried again whose topic has no consumer.
 const UNSUBSCRIBED_BACKOFF: Duration = Duration::from_secs(5);
+
+/// A program often publishes just before its consumers start. For this long, the first batch waits without an error.
+const FIRST_CONSUMER_WAIT: Duration = Duration::from_secs(3);
+/// A program's consumers start together, and all should get the events that have waited. So the sink delivers nothing
+/// until the first consumer is this old.
+const FURTHER_CONSUMERS_WAIT: Duration = Duration::from_secs(1);
+/// The time between two looks at the list of consumers during those waits.
+const CONSUMER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// A second batch in flight could overtake the first.
 const LIMITS: Limits = Limits { batch_max: 4096, bytes_max: BATCH_BYTES, in_flight_max: 1, keeps_key_order: true };
@@ -57,8 +66,11 @@ struct Shared {
     handover: Option<Handover>,
     /// Takes the events in a database that has never had a consumer. Without it, they wait.
     fallback: Option<Arc<dyn Connector>>,
-    /// Consumers vanish only if their table is emptied, which must not send their events to the fallback.
+    /// Also true if the database expects consumers. Consumers vanish only if their table is emptied, which must not
+    /// send their events to the fallback.
     has_seen_consumers: AtomicBool,
+    /// When the sink got its first batch.
+    first_send_at: OnceLock<Instant>,
     /// By source and consumer.
     capacities: Mutex<HashMap<(Option<String>, String), Capacity>>,
 }
@@ -89,6 +101,7 @@ impl QueueSink {
             databases,
             fallback,
             has_seen_consumers: false.into(),
+            first_send_at: OnceLock::new(),
             capacities: Mutex::default(),
         }))
     }
@@ -151,6 +164,13 @@ impl Shared {
 
         let mut deliveries = self.deliveries().await.map_err(unavailable)?;
         let has_consumers = deliveries.iter().any(|delivery| !delivery.batches.is_empty());
+
+        if let Some(first) = deliveries.first().filter(|first| self.awaits_consumers(&first.roster, has_consumers)) {
+            tokio::time::sleep(CONSUMER_POLL_INTERVAL).await;
+            first.queues.renew().await.map_err(unavailable)?;
+            return Ok(None);
+        }
+
         let outcomes = if self.prints_all {
             // An event needs no consumer here. A queue would take a dead letter for its event.
             let events = batch.iter().filter(|message| has_consumers && message.headers.get("dead-attempts").is_none());
@@ -176,6 +196,19 @@ impl Shared {
         }
     }
 
+    /// Whether the application of a database that was set up is probably still starting its consumers.
+    fn awaits_consumers(&self, roster: &Roster, has_consumers: bool) -> bool {
+        let first_send_at = self.first_send_at.get_or_init(Instant::now);
+
+        if !roster.expects_consumers || self.prints_all {
+            false
+        } else if has_consumers {
+            roster.age().is_some_and(|age| age < FURTHER_CONSUMERS_WAIT)
+        } else {
+            first_send_at.elapsed() < FIRST_CONSUMER_WAIT
+        }
+    }
+
     /// An empty delivery for each database.
     async fn deliveries(&self) -> Result<Vec<Delivery<'_>>, SourceError> {
         let mut deliveries = Vec::new();
@@ -193,7 +226,7 @@ impl Shared {
             // A consumer that has unsubscribed counts too, although it gets no events.
             let has_any =
                 consumers.any(|consumer| consumer.is_subscribed.is_some() || consumer.gets(&self.stream.name));
-            self.has_seen_consumers.fetch_or(has_any, Relaxed);
+            self.has_seen_consumers.fetch_or(has_any || roster.expects_consumers, Relaxed);
 
             let targets = targets(&self.stream, queues.source.as_deref(), &roster)?;
             let batches =
@@ -338,6 +371,10 @@ impl Connector for QueueSink {
     /// Does not connect, which would declare the consumers. `postbox check` has added the stored ones to the settings.
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let consumers = Vec::from_iter(self.0.stream.consumers_fed());
+        // That is the usual state between `postbox setup` and an application's first start.
+        if consumers.is_empty() && self.0.stream.sink_is_implicit {
+            return vec![Diagnosis::passed(format!("warning: {NO_SUBSCRIBER}"))];
+        }
         if consumers.is_empty() {
             return vec![Diagnosis::failed(NO_SUBSCRIBER)];
         }

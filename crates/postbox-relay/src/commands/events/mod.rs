@@ -28,6 +28,7 @@ pub(crate) enum Command {
     #[command(after_help = "\
 Examples:
   postbox events list --state dead
+  postbox events list --state delayed     # timers, and when they are due
   postbox events list --aggregate order/42
   postbox events list --header correlation_id=abc-123
   postbox events list --type 'order.*' --since 2h --json")]
@@ -54,10 +55,13 @@ Examples:
     Retry(Scoped<ChangeArgs>),
     /// Discard events without sending them, and release the events that wait behind them
     #[command(after_help = "\
-The default states are dead and retry. Published and pending events cannot be discarded.
+The default states are dead and retry. An event that you name by its id may also be delayed, which cancels a timer.
+Published and pending events cannot be discarded.
 
 Examples:
   postbox events discard 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b --why 'a test order'
+  postbox events discard --consumer billing --type order.refunded
+  postbox events discard --aggregate order/42 --state delayed --stream main
   postbox events discard --state replay   # cancel a replay")]
     Discard(Scoped<ChangeArgs>),
     /// Send published events again, with the same ids and a replay header

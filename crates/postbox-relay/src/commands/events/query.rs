@@ -4,7 +4,7 @@ use super::selection::SelectionArgs;
 use crate::commands::output::{Format, print, print_json, report_errors, table, take_stack};
 use crate::commands::trace;
 use crate::failure::Failure;
-use crate::service::{EventDetail, Partial, Service};
+use crate::service::{EventDetail, Partial, Service, due_time_in, listed_json};
 use crate::{console, escape};
 use postbox_sources::acts::{Payload, Shown};
 use postbox_sources::admin::Attempt;
@@ -53,8 +53,9 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         );
     }
 
+    let due_times = service.due_times(&events).await;
     if args.format.json {
-        print_json(&json!(events))?;
+        print_json(&listed_json(&events, &due_times))?;
         return outcome;
     }
     if events.is_empty() {
@@ -67,12 +68,15 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         console::notice(&format!("showing the newest {}; raise --limit for more", args.limit));
     }
 
+    let has_timers = !due_times.is_empty();
     let rows = events.into_iter().map(|mut event| {
         // This cuts a consumer's error down to its first line. `events show` prints the rest, usually a stack trace.
         take_stack(service, &event.stream, &mut event.error);
         let aggregate = format!("{}/{}", event.aggregate_type, event.aggregate_id);
+        let due_at = due_time_in(&due_times, &event).map_or("-".into(), String::clone);
         let error = event.error.unwrap_or_else(|| "-".into());
-        vec![
+
+        let mut cells = vec![
             event.event_id,
             event.event_type,
             aggregate,
@@ -80,10 +84,16 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
             event.state,
             event.attempts.to_string(),
             event.written_at,
-            error,
-        ]
+        ];
+        cells.extend(has_timers.then_some(due_at));
+        cells.push(error);
+        cells
     });
-    let names = ["EVENT", "TYPE", "AGGREGATE", "STREAM", "STATE", "FAILURES", "WRITTEN", "ERROR"];
+
+    let mut names = vec!["EVENT", "TYPE", "AGGREGATE", "STREAM", "STATE", "FAILURES", "WRITTEN"];
+    names.extend(has_timers.then_some("DUE"));
+    names.push("ERROR");
+
     print(&table(&names, &rows.collect::<Vec<_>>()))?;
     outcome
 }
@@ -98,11 +108,11 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
     }
 
     // A trace is the event's state in one stream or consumer. Handlers' stack traces are printed after that table.
-    let EventDetail { event, mut traces, failures } = detail;
+    let EventDetail { event, mut traces, failures, due_at } = detail;
     let stacks = trace::take_stacks(service, &mut traces);
 
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
-    let fields = [
+    let mut fields = vec![
         ("event", event.event_id.clone()),
         ("type", event.event_type.clone()),
         ("aggregate", format!("{}/{}", event.aggregate_type, event.aggregate_id)),
@@ -112,6 +122,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         ("content type", format!("{}, schema version {}", event.content_type, event.schema_version)),
         ("headers", event.headers.clone()),
     ];
+    fields.extend(due_at.map(|time| ("due", time)));
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
 
     let payload = payload(&event, std::io::stdout().is_terminal());

@@ -9,6 +9,7 @@ use crate::config::{SourceType, show_duration};
 use crate::failure::Failure;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use postbox_sources::Location;
+use postbox_sources::internal::Dialect;
 use serde_json::json;
 use std::io::Read;
 use std::time::Duration;
@@ -196,7 +197,7 @@ fn inbox_days(retention: Duration) -> Option<u64> {
     (days > INBOX_DAYS).then_some(days)
 }
 
-/// The script of `postbox migrate --print` for the schema parts that the service uses.
+/// The script of `postbox setup --print`, with the further schema parts that the service uses.
 fn migrations(source: SourceType, retention: Duration, has_queue: bool) -> Result<String, Failure> {
     // Nothing connects to this URL. It only selects the SQL dialect.
     let location =
@@ -209,8 +210,10 @@ fn migrations(source: SourceType, retention: Duration, has_queue: bool) -> Resul
     for part in parts.chain(has_queue.then_some("queue")) {
         script += &admin.migrate_script(part)?;
         if part == "outbox" {
-            // The generated configuration sets `commit_order = true`, so the script turns it on in the database too.
             script += &postbox_sources::internal::commit_order::script(&location.schema, true);
+        }
+        if part == "queue" {
+            script += &Dialect::Postgres.expect_consumers_sql(&location.schema);
         }
     }
     Ok(script)

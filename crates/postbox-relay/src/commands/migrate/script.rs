@@ -6,10 +6,10 @@ use crate::config::{Database, Settings};
 use crate::console;
 use crate::failure::Failure;
 use crate::service::Service;
-use postbox_sources::internal::Dialect;
+use postbox_sources::internal::{Dialect, MigrateRequest};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum DialectArg {
+pub(in crate::commands) enum DialectArg {
     #[value(alias = "postgresql")]
     Postgres,
     #[value(alias = "mariadb")]
@@ -49,22 +49,31 @@ fn script(service: &Service, database: Database<'_>, args: &Args) -> Result<Stri
     let dialect = Dialect::of(&database.location());
     let request = args.request(&service.settings, database)?;
 
-    let mut script = String::new();
-    for part in &request.parts {
-        // MySQL's parts other than the outbox are printed without an `Admin`, which needs a build with the driver. The rest
-        // come from the `Admin`: the steps after version `--from`, or else the whole part or, with `--roles`, its grants.
-        script += &match (dialect.script_without_admin(part, &request), args.from) {
-            (Some(script), _) => script,
-            (None, Some(installed)) => service.installer(database)?.upgrade_script(part, installed)?,
-            (None, None) => service.script(database, part, args.roles.as_ref())?,
-        };
-    }
+    let scripts = request.parts.iter().map(|part| part_script(service, database, part, &request));
+    let script = scripts.collect::<Result<String, _>>()?;
 
     Ok(if args.no_transaction { dialect.without_transaction(&script) } else { script })
 }
 
+pub(in crate::commands) fn part_script(
+    service: &Service,
+    database: Database<'_>,
+    part: &str,
+    request: &MigrateRequest<'_>,
+) -> Result<String, Failure> {
+    let dialect = Dialect::of(&database.location());
+
+    // MySQL's parts other than the outbox are printed without an `Admin`, which needs a build with the driver. The rest
+    // come from the `Admin`: the steps after version `--from`, or else the whole part or, with `--roles`, its grants.
+    Ok(match (dialect.script_without_admin(part, request), request.installed) {
+        (Some(script), _) => script,
+        (None, Some(installed)) => service.installer(database)?.upgrade_script(part, installed)?,
+        (None, None) => service.script(database, part, request.roles)?,
+    })
+}
+
 /// The settings, with the named source moved to a database of this dialect.
-fn with_dialect(settings: &Settings, name: Option<&str>, dialect: Dialect) -> Settings {
+pub(in crate::commands) fn with_dialect(settings: &Settings, name: Option<&str>, dialect: Dialect) -> Settings {
     let mut settings = settings.clone();
     let source = name.and_then(|name| settings.sources.get_mut(name)).unwrap_or(&mut settings.source);
 

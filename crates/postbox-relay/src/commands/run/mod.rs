@@ -24,17 +24,20 @@ Starts the relay and its receivers, and then COMMAND. Signals go to COMMAND. Aft
 events that are due (for up to relay.drain_timeout), and postbox exits with COMMAND's exit code. If either process is
 killed, the other stops too. An outage of the database or the broker stops neither. Replicas become standbys.
 
-If no sink is configured, DATABASE_URL is all that postbox needs. Each event then goes into the queue of every consumer that
-has subscribed in that database, with --consumer or with postbox.subscribe('NAME') in a migration.
+If no sink is configured, DATABASE_URL is all that postbox needs. Each event then goes into the queue of every consumer in
+that database. The first events wait for the first consumer.
 
 Examples:
-  postbox run --migrate --consumer billing -- python app.py
+  postbox run --setup -- python app.py
   postbox run --config postbox.toml -- node server.js")]
 pub(crate) struct Args {
-    /// First create or upgrade postbox's tables, as `postbox migrate` does
+    /// First install or upgrade the outbox and the queue, as `postbox setup` does
     #[arg(long)]
+    setup: bool,
+    /// Like --setup, but leave commit order as it is
+    #[arg(long, conflicts_with = "setup")]
     migrate: bool,
-    /// Subscribe this consumer to all events; repeat the option for several
+    /// Subscribe a consumer that does not declare itself; repeat the option for several
     #[arg(long = "consumer", value_name = "NAME", value_delimiter = ',')]
     consumers: Vec<String>,
     /// The application and its arguments

@@ -9,7 +9,7 @@ use crate::commands::relay::RETRY_INTERVAL;
 use crate::config::{MAIN_STREAM, ReceiveSettings, Settings};
 use crate::console;
 use crate::failure::Failure;
-use crate::run::migrate_all;
+use crate::install::{Installation, install_all};
 use crate::service::{Error, ErrorKind, Listing, Service};
 use postbox_queue::internal::advice::shell_quote;
 use postbox_queue::internal::{ConsumerOptions, LIFETIME, Provenance, Roster};
@@ -61,7 +61,7 @@ pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Fa
 pub(super) async fn database(settings: &Settings, args: &Args) -> Result<(), Failure> {
     // Whether a consumer comes from `--consumer`.
     let has_option = settings.receive.values().any(|consumer| consumer.provenance == Provenance::Option);
-    let is_required = args.migrate || has_option;
+    let is_required = args.setup || args.migrate || has_option;
 
     loop {
         match Box::pin(attempt(settings, args)).await {
@@ -86,9 +86,10 @@ async fn attempt(settings: &Settings, args: &Args) -> Result<(), Error> {
     // Read the roster before declaring, to tell which consumers are new. It only serves the notes below, so an error is
     // ignored.
     let earlier = service.roster().await.unwrap_or_default();
-    if args.migrate {
+    if args.setup || args.migrate {
+        let installation = if args.setup { Installation::Setup } else { Installation::Migrate };
         // A tenant that cannot be migrated must not keep the application from serving the others.
-        migrate_all(settings, LIFETIME).await?;
+        install_all(settings, installation, LIFETIME).await?;
     } else if !has_tenants {
         declare(settings).await?;
     } else if !settings.receive.is_empty() {

@@ -10,6 +10,7 @@ use crate::keyed::state::operation::{Batch, state_name, unpublished};
 use crate::keyed::state::row::Described;
 use crate::keyed::state::store::Store;
 use crate::keyed::{Outbox, now};
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::rfc3339;
 use postbox_db::internal::refused;
@@ -220,6 +221,14 @@ pub(super) async fn show(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Sho
         written_at: rfc3339(event.created_at()),
         payload,
     })
+}
+
+pub(super) async fn due_times(outbox: &Arc<dyn Outbox>, events: &[uuid::Uuid]) -> Result<DueTimes, SourceError> {
+    let selection = Selection { events: events.into(), states: vec!["delayed".into()], ..Selection::default() };
+    let found = find(outbox, &selection, &Filter::default(), events.len()).await?;
+
+    let rows = found.into_iter().flat_map(|(_, rows)| rows);
+    Ok(rows.filter_map(|held| Some((held.event_id.to_string(), rfc3339(held.row.due_at?)))).collect())
 }
 
 pub(super) async fn attempts(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Attempt>, SourceError> {

@@ -15,12 +15,14 @@ use crate::admin::{
     StreamStatus, Trace,
 };
 use async_trait::async_trait;
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::leases::LeaseReport;
 use postbox_db::internal::admin::scan::{Scanned, Visit};
 use postbox_engine::SourceError;
 use std::sync::Arc;
+use uuid::Uuid;
 
 /// How many unread events `status` counts.
 const COUNTED_MAX: usize = 10_000;
@@ -118,6 +120,10 @@ impl Admin for KeyedAdmin {
         limit: usize,
     ) -> Result<Vec<Listed>, SourceError> {
         events::list(&self.0, selection, filter, limit).await
+    }
+
+    async fn due_times(&self, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+        events::due_times(&self.0, events).await
     }
 
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {

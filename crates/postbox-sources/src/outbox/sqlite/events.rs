@@ -9,10 +9,12 @@ use crate::outbox::sqlite::admin::pause;
 use crate::outbox::sqlite::connection::clock;
 use crate::outbox::sqlite::schema::{has_history_and_pauses, with_outbox};
 use crate::outbox::sqlite::selection::{Criteria, Parameters, conditions, state_in, streams};
+use postbox_db::internal::admin::DueTimes;
 use postbox_engine::SourceError;
 use rusqlite::types::ValueRef;
 use rusqlite::{OptionalExtension, Row, params_from_iter};
 use std::path::Path;
+use uuid::Uuid;
 
 /// SQL that formats a column of milliseconds since the Unix epoch as RFC 3339.
 pub(super) fn rfc3339_sql(column: &str) -> String {
@@ -169,6 +171,29 @@ fn shown(row: &Row<'_>) -> rusqlite::Result<Shown> {
             None => row.get::<_, Option<_>>(11)?.map(Payload::Binary),
         },
     })
+}
+
+/// The `available_at` of those events that have one.
+pub(super) async fn due_times(path: &Path, schema: &str, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+    let ids = Vec::from_iter(events.iter().map(Uuid::to_string));
+
+    with_outbox(path, schema, "read the due times", move |database, connection| {
+        let due_at = rfc3339_sql("available_at");
+        let select_time = format!(
+            r#"SELECT {due_at}
+            FROM "postbox_outbox"
+            WHERE event_id = ?1 AND available_at IS NOT NULL"#
+        );
+        let mut statement = connection.prepare(&database.sql(&select_time))?;
+
+        let mut times = DueTimes::new();
+        for id in &ids {
+            let time = statement.query_row([id], |row| row.get(0)).optional()?;
+            times.extend(time.map(|time| (id.clone(), time)));
+        }
+        Ok(times)
+    })
+    .await
 }
 
 /// Lists up to `limit` admin operations from the audit log, newest first.

@@ -12,6 +12,7 @@ use crate::admin::{Attempt, Trace, history};
 use crate::shared::size_limit::UNLIMITED;
 use crate::table::rows::{Detail, Fetcher};
 use crate::table::state::held::duration;
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::rfc3339;
 use postbox_db::internal::refused;
 use postbox_engine::{Event, SourceError};
@@ -135,6 +136,21 @@ impl Session {
         );
         let held = self.held_rows(stream, &of_event).await?;
         Ok(held.iter().map(HeldRow::trace).collect())
+    }
+
+    /// The times for which these events are held.
+    pub(super) async fn due_times(&self, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+        let dialect = self.mapping.dialect;
+        let select_times = format!(
+            "SELECT event_id, due_at
+             FROM {held}
+             WHERE event_id IN {ids} AND state = 'delayed'",
+            held = self.mapping.table.side_table("held"),
+            ids = dialect.literals(events.iter().map(Uuid::to_string)),
+        );
+
+        let rows = self.connection.query("read the due times", select_times).await?;
+        Ok(rows.iter().map(|row| (row.text(0), rfc3339(row.int(1)))).collect())
     }
 
     /// The failures of an event and of its replays.

@@ -34,6 +34,7 @@ use crate::admin::{
 };
 use async_trait::async_trait;
 use backend::Backend;
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::leases::{HeldLease, LeaseReport};
@@ -235,6 +236,10 @@ impl Admin for TableAdmin {
         limit: usize,
     ) -> Result<Vec<Listed>, SourceError> {
         in_session!(self.list(selection, limit), filter)
+    }
+
+    async fn due_times(&self, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+        in_session!(self.due_times(events))
     }
 
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {

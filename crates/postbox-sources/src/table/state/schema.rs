@@ -10,6 +10,7 @@ use postbox::schema::{self, Part};
 use postbox_db::internal::admin::find_part;
 use postbox_db::internal::definition::side_tables::{MYSQL, POSTGRES, WAL};
 use postbox_db::internal::definition::{Kind, Product, lexer};
+use postbox_db::internal::postgres::migrate::upgrade_script;
 use postbox_db::internal::sql::{Connection, Dialect, Server};
 use postbox_db::internal::{ledger, refused};
 use postbox_engine::SourceError;
@@ -55,7 +56,9 @@ pub(crate) async fn migrate(table: &Table, name: &str) -> Result<Migrated, Sourc
 pub(crate) fn script(table: &Table, name: &str, installed: i32) -> Result<String, SourceError> {
     let schema = &table.location.schema;
     let script = |part: &Part| match table.dialect() {
-        Dialect::Postgres => postbox_db::internal::postgres::migrate::script(schema, part, Duration::ZERO),
+        // The name `outbox` stands for several parts here, and `installed` is the version of none of the others.
+        Dialect::Postgres if part.name == name => upgrade_script(schema, part, None, installed),
+        Dialect::Postgres => upgrade_script(schema, part, None, 0),
         // `installed` is the outbox's version, which does not say whether the side tables exist. So they get a script that
         // is safe to repeat.
         Dialect::MySql if installed > 0 && part.name == MYSQL.name => Ok(repeatable_mysql_script(schema, part, 0)),

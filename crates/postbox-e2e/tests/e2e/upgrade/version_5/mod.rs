@@ -4,6 +4,7 @@
 mod consumers;
 mod dead_events;
 mod inbox;
+mod script;
 mod streams;
 
 use super::database::Database;

@@ -6,10 +6,12 @@ use super::session::rfc3339;
 use crate::admin::acts::{Payload, Record, Shown};
 use crate::admin::{Attempt, RoutingSample, history, sample};
 use postbox::schema::quote;
+use postbox_db::internal::admin::DueTimes;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_postgres::internal::values::{lossy_text, optional_lossy_text};
 use tokio_postgres::Row;
+use uuid::Uuid;
 
 /// The full content of one event. If several events have this id, returns the newest.
 pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, SourceError> {
@@ -48,6 +50,25 @@ fn shown(row: &Row) -> Shown {
             None => row.get::<_, Option<_>>(11).map(Payload::Binary),
         },
     }
+}
+
+/// The `available_at` of those events that have one.
+pub(super) async fn due_times(pool: &Pool, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+    let session = pool.verified().await?;
+
+    let schema = quote(&pool.schema);
+    let due_at = rfc3339("available_at");
+    let read_times = format!(
+        "SELECT event_id::text, coalesce({due_at}, available_at::text)
+         FROM {schema}.outbox
+         WHERE event_id = ANY ($1::text[]::uuid[]) AND available_at IS NOT NULL
+         ORDER BY id"
+    );
+    let ids = Vec::from_iter(events.iter().map(Uuid::to_string));
+    let rows = with_timeout(STATEMENT_TIMEOUT, "read the due times", session.query(&read_times, &[&ids])).await?;
+
+    pool.release(session);
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
 /// The most recent admin operations, newest first.

@@ -14,6 +14,7 @@ use crate::admin::{
 use crate::outbox::postgres::state::archiving;
 use async_trait::async_trait;
 use postbox::schema::POSTGRES;
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::find_part;
@@ -24,6 +25,7 @@ use postbox_db::internal::{refused, retention};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::session::connect_admin;
 use std::time::Duration;
+use uuid::Uuid;
 
 pub(crate) struct PostgresAdmin {
     pool: Pool,
@@ -99,6 +101,10 @@ impl Admin for PostgresAdmin {
         limit: usize,
     ) -> Result<Vec<Listed>, SourceError> {
         search::list(&self.pool, selection, filter, limit).await
+    }
+
+    async fn due_times(&self, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+        events::due_times(&self.pool, events).await
     }
 
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
@@ -181,6 +187,10 @@ impl Admin for PostgresAdmin {
 
     fn migrate_script(&self, part: &str) -> Result<String, SourceError> {
         migrate::script_with(&self.pool.schema, find_part(POSTGRES, part)?, self.retention)
+    }
+
+    fn upgrade_script(&self, part: &str, installed: i32) -> Result<String, SourceError> {
+        migrate::upgrade_script(&self.pool.schema, find_part(POSTGRES, part)?, self.retention, installed)
     }
 
     fn roles_script(&self, part: &str, roles: &Roles) -> Result<String, SourceError> {

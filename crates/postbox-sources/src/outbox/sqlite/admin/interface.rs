@@ -11,6 +11,7 @@ use crate::outbox::sqlite::retention::stored;
 use crate::outbox::sqlite::{acts, events, schema};
 use async_trait::async_trait;
 use postbox::schema::SQLITE;
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::find_part;
@@ -19,6 +20,7 @@ use postbox_db::internal::admin::scan::{Scanned, Visit};
 use postbox_engine::SourceError;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use uuid::Uuid;
 
 pub(crate) struct SqliteAdmin {
     pub(crate) path: PathBuf,
@@ -97,6 +99,10 @@ impl Admin for SqliteAdmin {
         limit: usize,
     ) -> Result<Vec<Listed>, SourceError> {
         events::search(&self.path, &self.schema, selection, filter, limit).await
+    }
+
+    async fn due_times(&self, events: &[Uuid]) -> Result<DueTimes, SourceError> {
+        events::due_times(&self.path, &self.schema, events).await
     }
 
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {

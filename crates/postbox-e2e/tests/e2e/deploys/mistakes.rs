@@ -1,0 +1,100 @@
+//! The mistakes of an application's first weeks, which a worker's log must name. Each test follows the hint.
+
+use super::DeploySite;
+use super::worker::Program;
+use crate::support::site::{Server, on_all_servers};
+
+on_all_servers! {
+    a_worker_without_a_relay_says_how_to_start_one
+    a_renamed_consumer_is_told_the_command
+    consumers_that_start_together_all_get_the_first_events
+}
+
+fn set_up(server: Server) -> DeploySite {
+    let site = DeploySite::new(server);
+    site.postbox("setup");
+    site.create_effects();
+    site
+}
+
+fn a_worker_without_a_relay_says_how_to_start_one(server: Server) {
+    let site = set_up(server);
+    let _worker = Program::new("billing", &["placed"]).start(&site);
+    site.publish("placed");
+
+    let log = site.wait_for_worker_log("billing", "no relay runs");
+    assert!(log.contains("`postbox relay`"), "{log}");
+
+    let relay = site.folder.relay(&[]);
+    site.wait_for_effects("placed");
+    relay.stop();
+
+    // A relay that has stopped is missed as soon as an event waits.
+    let _other_worker = Program::new("mail", &["paid"]).start(&site);
+    site.publish("placed");
+    site.wait_for_worker_log("mail", "no relay runs");
+}
+
+#[test]
+fn a_worker_says_that_commit_order_is_off() {
+    let site = DeploySite::new(Server::Postgres);
+    let _relay = site.lead("");
+    let _worker = Program::new("billing", &["placed"]).start(&site);
+
+    let log = site.wait_for_worker_log("billing", "commit order is off");
+    assert!(!log.contains("no relay runs"), "{log}");
+
+    site.follow(&log, "commit order is off", "");
+    assert_eq!(site.sql("SELECT code FROM postbox.queue_worker w, postbox.queue_warnings(w.consumer, w.id)").len(), 0);
+}
+
+fn a_renamed_consumer_is_told_the_command(server: Server) {
+    let site = set_up(server);
+    let _relay = site.lead("");
+
+    let old_release = Program::new("billing", &["placed"]).start(&site);
+    site.publish("placed");
+    site.wait_for_effects("placed");
+    site.wait_for_sql("SELECT count(*) FROM postbox.queue_applied", "1");
+    drop(old_release);
+
+    let new_release = Program::new("billing_", &["placed"]).start(&site);
+    site.publish("placed");
+    site.wait_for_effects("placed placed");
+
+    let log = site.wait_for_worker_log("billing", "has the same event types");
+    assert!(log.contains("consumer billing_ is new"), "{log}");
+    site.follow(&log, "has the same event types", "");
+
+    // The old name's queue had the second event too. A rollback would have applied it again.
+    drop(new_release);
+    site.postbox("consumers rename billing_ billing --yes");
+    let _rollback = Program::new("billing", &["placed", "paid"]).start(&site);
+
+    site.publish("paid");
+    site.wait_for_effects("placed placed paid");
+}
+
+fn consumers_that_start_together_all_get_the_first_events(server: Server) {
+    let site = set_up(server);
+    let relay = site.lead("");
+    site.publish("placed");
+    relay.stderr.wait_for("no consumer has subscribed");
+
+    let start = |name| Program::new(name, &["placed"]).start(&site);
+    let (_billing, mail) = std::thread::scope(|scope| {
+        let billing = scope.spawn(|| start("billing"));
+        let mail = start("mail");
+        (billing.join().unwrap(), mail)
+    });
+    site.wait_for_effects("placed placed");
+
+    // Two consumers with the same types are no rename, even if one stops. The warning about the relay shows that the
+    // other worker has been told all that applies.
+    drop(mail);
+    relay.stop();
+    site.publish("placed");
+
+    let log = site.wait_for_worker_log("billing", "no relay runs");
+    assert_eq!(log.matches("WARN").count(), 1, "{log}");
+}
