@@ -6,7 +6,7 @@ module Postbox
   class NoTransaction < StandardError; end
 
   class << self
-    # Installs the outbox and the queue, and subscribes the consumer. It is safe to repeat.
+    # Runs the script of `postbox setup`, and subscribes the consumer. It is safe to repeat.
     def install
       ApplicationRecord.transaction do
         with_connection { |connection| connection.execute(Rails.root.join("db/install_postbox.sql").read) }
