@@ -54,7 +54,7 @@ func setupScripts(database string) ([]string, error) {
 	}
 
 	var scripts []string
-	for _, part := range []string{"outbox", "queue"} {
+	for _, part := range []string{"queue", "outbox"} {
 		script, err := SchemaSQL(database, part)
 		if err != nil {
 			return nil, err

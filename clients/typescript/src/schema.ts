@@ -25,7 +25,7 @@ export function setupSql(database: "postgres" | "mysql"): string {
     throw new RangeError('SQLite has no queue, so it has no setup; hint: use schemaSql("sqlite", "outbox")');
   }
 
-  return schemaSql(database, "outbox") + schemaSql(database, "queue") + LAST_STEPS[database];
+  return schemaSql(database, "queue") + schemaSql(database, "outbox") + LAST_STEPS[database];
 }
 
 /**

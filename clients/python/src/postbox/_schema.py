@@ -35,7 +35,7 @@ def setup_sql(database: Literal["postgres", "mysql"]) -> str:
         unknown = f'postbox has no setup for the database {database!r}; hint: pass "postgres" or "mysql"'
         raise ValueError(_NO_QUEUE if database == "sqlite" else unknown)
 
-    scripts = [schema_sql(database, "outbox"), schema_sql(database, "queue"), _LAST_STEPS[database]]
+    scripts = [schema_sql(database, "queue"), schema_sql(database, "outbox"), _LAST_STEPS[database]]
     return "\n".join(scripts)
 
 

@@ -67,7 +67,11 @@ impl Service {
     }
 
     pub(crate) fn queue(&self, database: Database<'_>) -> Result<Arc<Queue>, Error> {
-        self.queues[&database.key()].clone()
+        match self.queues.get(&database.key()) {
+            Some(queue) => queue.clone(),
+            // A setup also installs the queue beside an outbox whose events go elsewhere.
+            None => database.open_queue().map_err(|error| database.misconfigured(error).into()),
+        }
     }
 
     /// Queries each database in turn. A database that fails does not hide the results of the others.

@@ -70,7 +70,7 @@ impl Recipe {
         });
         let update = "UPDATE race SET version = version + 1; COMMIT;";
 
-        self.terminal.sql("CREATE TABLE race AS SELECT 0 AS version");
+        self.terminal.sql("CREATE TABLE race AS SELECT 0 AS version; GRANT ALL ON race TO PUBLIC");
         self.terminal.write("overtaking.sql", &format!("{overtaking}\n{update}\n"));
         self.terminal
             .write("overtaken.sql", &format!("{overtaken}\n\\! psql \"$DATABASE_URL\" -f overtaking.sql\n{update}\n"));

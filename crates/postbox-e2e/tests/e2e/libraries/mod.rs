@@ -92,7 +92,7 @@ macro_rules! library {
 }
 
 library!(typescript, consumed by python:
-    pg prisma drizzle kysely knex typeorm better_sqlite3,
+    pg prisma prisma8 drizzle kysely knex typeorm better_sqlite3,
     for MySQL: mysql2
 );
 library!(python, consumed by go:

@@ -76,6 +76,15 @@ fn the_configuration_can_keep_commit_order_off() {
 }
 
 #[test]
+fn an_outbox_with_a_sink_gets_its_queue_too() {
+    let site = Site::new(Server::Postgres);
+    site.write_config("stream.main.sink = 'webhook'\nstream.main.webhook.url = 'http://127.0.0.1:9/events'");
+
+    assert!(site.folder.ok(&["setup", "--print"]).stdout.contains("queue_lane"));
+    assert!(site.folder.ok(&["setup"]).stderr.contains("created the queue"));
+}
+
+#[test]
 fn an_upgrade_script_refuses_a_database_that_lacks_its_release() {
     let site = Site::new(Server::Postgres);
     let script = site.folder.ok(&["setup", "--print", "--from", "0.5.0", "--no-transaction"]).stdout;

@@ -25,8 +25,8 @@ public final class Schema {
      */
     public static String setup(String dialect) {
         return switch (dialect) {
-            case "postgres" -> String.join("\n", sql(dialect, "outbox"), sql(dialect, "queue"), POSTGRES_END);
-            case "mysql" -> String.join("\n", sql(dialect, "outbox"), sql(dialect, "queue"), MYSQL_END);
+            case "postgres" -> String.join("\n", sql(dialect, "queue"), sql(dialect, "outbox"), POSTGRES_END);
+            case "mysql" -> String.join("\n", sql(dialect, "queue"), sql(dialect, "outbox"), MYSQL_END);
             case "sqlite" -> throw new IllegalArgumentException("there is no setup for SQLite, because it has no "
                 + "queue; hint: install only the outbox, with Schema.sql(\"sqlite\", \"outbox\")");
             default -> throw new IllegalArgumentException(
