@@ -15,7 +15,7 @@ import { published, TestRelay } from "postbox/testing";
 import { PrismaClient } from "../conformance/generated/client.js";
 import { connectPrisma8, execute, type Prisma8 } from "../conformance/prisma8.mjs";
 import { consumerWithEvent, outcome, QUIET } from "./queue.mjs";
-import { event, pool, postgresTest as test, url } from "./support.mjs";
+import { committed, event, pool, postgresTest as test, url } from "./support.mjs";
 import { until } from "./until.mjs";
 
 type Tx = Parameters<Parameters<Prisma8["transaction"]>[0]>[0];
@@ -225,6 +225,115 @@ test("prisma8: a nested transaction is a savepoint", async (t) => {
   });
 
   assert.deepEqual(applied, { result: "applied", isBilled: true, errors: [] });
+});
+
+/** Prisma needs fewer promise steps than this to send a statement, so a sweep tries every order. */
+const MICROTASKS_MAX = 70;
+
+/** Fails after the given number of microtasks while `publishing` runs, as a sibling in `Promise.all` does. */
+type Race = (publishing: Promise<unknown>) => Promise<unknown>;
+
+/** Runs `work` for each delay, and expects that neither its invoice nor its event is committed. */
+async function sweep(work: (id: string, race: Race) => Promise<unknown>): Promise<void> {
+  const survivors = [];
+
+  for (let microtasks = 0; microtasks <= MICROTASKS_MAX; microtasks += 1) {
+    const id = randomUUID();
+    const started: Promise<unknown>[] = [];
+    const fail = async (): Promise<never> => {
+      for (let step = 0; step < microtasks; step += 1) await Promise.resolve();
+      throw new Error("no tax rate");
+    };
+
+    await work(id, (publishing) => {
+      started.push(publishing);
+      return Promise.all([publishing, fail()]);
+    });
+    assert.equal((await Promise.allSettled(started)).length, 1);
+
+    const invoices = (await pool.query('SELECT FROM "Invoice" WHERE id = $1', [id])).rows.length;
+    const events = await committed(id);
+    if (invoices > 0 || events > 0) survivors.push({ microtasks, invoices, events });
+  }
+
+  assert.deepEqual(survivors, []);
+}
+
+async function place(postbox: Shop["postbox"], tx: Tx, id: string, race: Race): Promise<void> {
+  await tx.orm.public.Invoice.create({ id });
+  await race(postbox.publish(tx, event({ aggregateId: id })));
+}
+
+for (const [mode, prismaOptions] of [
+  ["without cursors", {}],
+  ["with cursors", { cursor: {} }],
+] as const) {
+  test(`prisma8: an event that races its transaction's rollback is not published, ${mode}`, async (t) => {
+    const { db, postbox } = await open(t, prismaOptions);
+
+    await sweep(async (id, race) => {
+      const placing = db.transaction((tx) => place(postbox, tx, id, race));
+      await assert.rejects(placing, /no tax rate/);
+    });
+  });
+
+  test(`prisma8: an event that races its savepoint's rollback is not published, ${mode}`, async (t) => {
+    const { db, postbox } = await open(t, prismaOptions);
+
+    await sweep(async (id, race) => {
+      const outer = event();
+      await db.transaction(async (tx) => {
+        const placing = tx.transaction((nested) => place(postbox, nested, id, race));
+        await assert.rejects(placing, /no tax rate/);
+        await postbox.publish(tx, outer);
+      });
+
+      assert.equal(await committed(outer.aggregateId), 1);
+    });
+  });
+}
+
+test("prisma8: an event that races the rollback of a handler's savepoint is not published", async (t) => {
+  const { postbox, apply } = await open(t);
+
+  await sweep(async (id, race) => {
+    const applied = await apply(async (tx, received) => {
+      const placing = tx.transaction((nested) => place(postbox, nested, id, race));
+      await assert.rejects(placing, /no tax rate/);
+      await bill(tx, received);
+    });
+
+    assert.deepEqual(applied, { result: "applied", isBilled: true, errors: [] });
+  });
+});
+
+test("prisma8: a publish that a rollback overtakes is refused with a hint", async (t) => {
+  const { db, postbox } = await open(t);
+
+  await db.transaction(async (tx) => {
+    let publishing: Promise<unknown> = Promise.resolve();
+    const failing = tx.transaction(async (nested) => {
+      publishing = postbox.publish(nested, event());
+      await Promise.all([publishing, Promise.reject(new Error("no tax rate"))]);
+    });
+
+    await assert.rejects(failing, /no tax rate/);
+    await assert.rejects(publishing, { name: "NotInTransactionError", message: /hint: await each call/ });
+  });
+});
+
+test("prisma 7: an event that races its transaction's rollback is not published", async (t) => {
+  const { own } = await open(t);
+  const prisma = new PrismaClient({ adapter: new PrismaPg(own) });
+  const postbox = forPrisma7.createPostbox(prisma, { pool: own });
+
+  await sweep(async (id, race) => {
+    const placing = prisma.$transaction(async (tx) => {
+      await tx.$executeRaw`INSERT INTO "Invoice" VALUES (${id})`;
+      await race(postbox.publish(tx, event({ aggregateId: id })));
+    });
+    await assert.rejects(placing, /no tax rate/);
+  });
 });
 
 test("prisma8: a serialization failure uses no attempt", async (t) => {

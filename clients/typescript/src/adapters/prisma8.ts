@@ -3,6 +3,7 @@
 
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
 import { type Lifetime, overlay } from "../session/lifetime.js";
+import { enableRecheck, withRecheck } from "../session/recheck.js";
 import { notInTransaction } from "../sql/failure.js";
 import { checkPool, type PgPool } from "../sql/pg-pool.js";
 import type { Rows } from "../sql/postgres.js";
@@ -44,12 +45,18 @@ export function createPostbox<Tx extends Transaction>(
   }
 
   checkPool((options as typeof options | undefined)?.pool, POOL_HINT);
+  enableRecheck(options.pool);
 
   return new PostgresPostbox<Tx>(
     {
       async query(tx, statement) {
         if (!isOpen(tx)) throw notInTransaction("pass the tx of db.transaction(..)");
-        return send(tx as Tx & RawQueries, statement);
+
+        // Prisma sets `invalidated` before it ends a transaction or a savepoint, but still sends what it has accepted.
+        return withRecheck(
+          () => (isOpen(tx) ? undefined : notInTransaction("await each call of postbox before its transaction ends")),
+          () => send(tx as Tx & RawQueries, statement),
+        );
       },
       isTransaction: isOpen,
       connect: (loan) => loan.borrow(options.pool),
