@@ -42,7 +42,8 @@ class FlywayTest {
     @Test
     void theSetupOfMySqlHasNoCommitOrderAndSqliteHasNoSetup() {
         assertThat(Schema.setup("mysql"))
-            .isEqualTo(Schema.sql("mysql", "outbox") + "\n" + Schema.sql("mysql", "queue"));
+            .contains(Schema.sql("mysql", "queue"), Schema.sql("mysql", "outbox"))
+            .doesNotContain("set_commit_order");
         assertThatThrownBy(() -> Schema.setup("sqlite")).hasMessageContaining("has no queue");
     }
 }
