@@ -129,6 +129,28 @@ async def in_a_servers_lifespan():
     await server(lifespan).serve()
 
 
+async def cancelled_by_a_servers_lifespan():
+    consumer = postbox.AsyncConsumer(postbox.psycopg.async_database(URL), NAMES[0])
+    is_cancelled = asyncio.Event()
+
+    @consumer.on("raw")
+    async def handler(tx, event):
+        say("handling")
+        await is_cancelled.wait()
+        await tx.execute("INSERT INTO effect VALUES (0)")
+
+    @asynccontextmanager
+    async def lifespan(app):
+        task = asyncio.create_task(consumer.run())
+        yield
+        task.cancel()
+        is_cancelled.set()
+        await asyncio.wait([task])
+        say("own handler")
+
+    await server(lifespan).serve()
+
+
 async def before_a_server():
     await asyncio.gather(not_blocking(NAMES[0]).run(), server().serve())
 

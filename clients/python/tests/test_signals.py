@@ -57,9 +57,10 @@ def test_the_programs_own_handler_still_runs(program, interrupt, db):
     assert counts(db) == (1, 0)
 
 
-def test_a_web_server_shuts_down_as_it_does_without_a_consumer(interrupt, db):
+@pytest.mark.parametrize("program", ["in_a_servers_lifespan", "cancelled_by_a_servers_lifespan"])
+def test_a_web_server_shuts_down_as_it_does_without_a_consumer(program, interrupt, db):
     """uvicorn raises the signal again after its shutdown."""
-    assert interrupt("in_a_servers_lifespan", SIGTERM) == (-SIGTERM, ["own handler"])
+    assert interrupt(program, SIGTERM) == (-SIGTERM, ["own handler"])
     assert counts(db) == (1, 0)
 
 

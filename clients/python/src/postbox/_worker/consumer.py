@@ -133,7 +133,7 @@ class AsyncConsumer(AsyncWorker[Tx]):
             warn_after=warn_after,
             shutdown_timeout=shutdown_timeout,
         )
-        self._settings = replace(self._settings, fits_pool=concurrency is None)
+        self._settings = replace(self._settings, fits_pool=concurrency is None, outlasts_cancellation=True)
 
     async def run(self, *, signals: bool = True, until_empty: bool = False) -> None:
         """See `Consumer.run`. Cancelling it also lets the running handlers finish. Cancelling it again aborts them.

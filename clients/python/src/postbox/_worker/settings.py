@@ -30,6 +30,8 @@ class Settings:
     shutdown_timeout_s: float | None
     # Whether `concurrency` is only an upper limit, which a small pool lowers without a warning.
     fits_pool: bool = False
+    # Whether handlers may finish even if the first cancellation follows a stop, as it does after a server's SIGTERM.
+    outlasts_cancellation: bool = False
 
     def __post_init__(self) -> None:
         if self.retry is not None and not self.declare:

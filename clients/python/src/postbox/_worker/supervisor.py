@@ -15,17 +15,26 @@ async def supervise(run: Run, until_empty: bool) -> None:
     dispatcher = asyncio.create_task(Dispatcher(run, until_empty).work())
     dispatcher.add_done_callback(run.check_task)
 
+    outlasts_cancellation = False
     try:
         await asyncio.wait([run.stopping])
+        outlasts_cancellation = run.settings.outlasts_cancellation
     finally:
         run.stop()
-        await _shut_down(run, dispatcher)
+        await _shut_down(run, dispatcher, outlasts_cancellation)
 
 
-async def _shut_down(run: Run, dispatcher: asyncio.Task[None]) -> None:
+async def _shut_down(run: Run, dispatcher: asyncio.Task[None], outlasts_cancellation: bool) -> None:
+    finished = asyncio.create_task(asyncio.wait([dispatcher, *run.attempts], timeout=run.settings.shutdown_timeout_s))
+
     try:
-        await asyncio.wait([dispatcher, *run.attempts], timeout=run.settings.shutdown_timeout_s)
+        await asyncio.shield(finished)
+    except asyncio.CancelledError:
+        if outlasts_cancellation:
+            await finished
+        raise
     finally:
+        finished.cancel()
         run.cancelling.set_result(None)
         await _abort(run, dispatcher)
 
