@@ -73,11 +73,14 @@ impl<'a> From<&'a str> for Value<'a> {
     }
 }
 
+const SETUP_HINT: &str = "for an application with consumers, run `postbox setup`; otherwise run";
+
 /// Returns the error suffix for a schema part that is not installed. A part is an argument of `postbox migrate`, such as
 /// `inbox`. The outbox is that command's default.
 pub(crate) fn migrate_hint(part: &str) -> String {
     match part {
-        "outbox" => "; hint: the outbox is missing or outdated, run `postbox migrate`".into(),
+        "outbox" => format!("; the outbox is missing or outdated; hint: {SETUP_HINT} `postbox migrate`"),
+        "queue" => format!("; the queue is missing or outdated; hint: {SETUP_HINT} `postbox migrate queue`"),
         part => format!("; hint: the tables are missing, run `postbox migrate {part}`"),
     }
 }
@@ -118,8 +121,7 @@ impl DatabaseError {
     /// Like `context`, for a routine that does not exist. MySQL's SQLSTATE does not show that.
     #[cfg(feature = "worker")]
     pub(crate) fn outdated(mut self, action: impl std::fmt::Display, part: &str) -> DatabaseError {
-        let hint = format!("the {part} is missing or outdated, run `postbox migrate {part}`");
-        self.message = format!("{action}: {}; hint: {hint}", self.message);
+        self.message = format!("{action}: {}{}", self.message, migrate_hint(part));
         self
     }
 

@@ -16,6 +16,7 @@ _TYPES: dict[str, type[PostboxError]] = {
 }
 # No such schema, table or function on PostgreSQL.
 _MISSING = {"3F000", "42P01", "42883"}
+_SET_UP = ("outbox", "queue")
 # No such database, column, table or routine on MySQL. Its SQLSTATE 42000 has too many other meanings.
 _MYSQL_MISSING = {1049, 1054, 1146, 1305}
 # MySQL's drivers may report only the error number.
@@ -111,7 +112,8 @@ def typed_error(error: Exception, part: str, checks_sequence: bool) -> PostboxEr
     lacks_table = _sqlite_code(cause) == "SQLITE_ERROR" and message.startswith("no such table")
     if state in _MISSING or _mysql_number(cause) in _MYSQL_MISSING or lacks_table:
         command = "postbox migrate" if part == "outbox" else f"postbox migrate {part}"
-        return NotInstalled(f"{message}; hint: postbox's schema is missing or outdated, run `{command}`", state)
+        setup = "for an application with consumers, run `postbox setup`; otherwise " if part in _SET_UP else ""
+        return NotInstalled(f"{message}; postbox's schema is missing or outdated; hint: {setup}run `{command}`", state)
     if checks_sequence and (state in ("23505", "23000") or _sqlite_code(cause) == "SQLITE_CONSTRAINT_TRIGGER"):
         return SequenceConflict(message + _hint(cause), state)
     if state == "PB011":

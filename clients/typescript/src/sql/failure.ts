@@ -155,7 +155,9 @@ export function translate(error: unknown, part: SchemaPart): unknown {
 
 export function notInstalled(part: SchemaPart, problem: string, code: string | undefined, cause: unknown): Error {
   const command = part === "outbox" ? "postbox migrate" : `postbox migrate ${part}`;
-  return new NotInstalledError(`${problem}; hint: run \`${command}\``, { code, cause });
+  const isSetUp = part === "outbox" || part === "queue";
+  const setup = isSetUp ? "for an application with consumers, run `postbox setup`; otherwise " : "";
+  return new NotInstalledError(`${problem}; hint: ${setup}run \`${command}\``, { code, cause });
 }
 
 export function notInTransaction(hint: string): Error {

@@ -256,7 +256,8 @@ pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
     require_all_rows_visible(client, schema).await?;
     if version(client, schema).await? == 0 {
         return Err(refused(format!(
-            "schema {}: the outbox does not exist; hint: run `postbox migrate`",
+            "schema {}: the outbox does not exist; hint: run `postbox migrate`, or `postbox setup` for an \
+             application with consumers",
             quote(schema)
         )));
     }

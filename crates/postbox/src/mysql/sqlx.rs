@@ -125,8 +125,8 @@ impl Outbox {
             UNKNOWN_DATABASE | UNKNOWN_COLUMN | UNKNOWN_TABLE => migrate_hint("outbox"),
             // To a user without privileges, the server also reports a missing table in this way.
             DATABASE_ACCESS_DENIED | TABLE_ACCESS_DENIED | COLUMN_ACCESS_DENIED => format!(
-                "; hint: run `postbox migrate`, then grant INSERT ON {0}.outbox and SELECT, INSERT, UPDATE ON \
-                 {0}.outbox_sequence",
+                "; hint: run `postbox migrate`, or `postbox setup` for an application with consumers; then grant \
+                 INSERT ON {0}.outbox and SELECT, INSERT, UPDATE ON {0}.outbox_sequence",
                 self.database
             ),
             PACKET_TOO_LARGE => "; hint: raise the server's max_allowed_packet".into(),

@@ -148,8 +148,8 @@ pub(super) async fn rename(service: &Service, Rename { old, new, allow_late, cha
     let effect =
         if membership.editor.existing(&new).is_ok() { "is merged into the existing consumer" } else { "becomes" };
     let preview = format!(
-        "rename: consumer {old} {effect} {new}, with {events} queued events, its inbox and its position; the \
-         stream waits while the inbox is copied"
+        "rename: consumer {old} {effect} {new}, with its queued events ({events}), its inbox and its position; the \
+         handlers of {old} will not run for those events; the stream waits while the inbox is copied"
     );
     if change.is_approved(&mut membership, &preview).await? {
         membership.editor.rename(&old, &new).await?;

@@ -122,8 +122,10 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         _ if is_plan_outdated => "nothing was changed: the counted events are in other states by now".into(),
         _ => return Ok(()),
     };
-    Err(Failure::unwell(problem)
-        .remedy("`postbox events list` shows each event's state, and --state selects other states"))
+    Err(Failure::unwell(problem).remedy(
+        "`postbox events list` shows each event's state, and --state selects other states; a new timer can be \
+                 changed only after a relay has read it, so start one if none runs",
+    ))
 }
 
 /// For example "3 events (2 dead, 1 retry)".

@@ -120,8 +120,8 @@ checking: BEGIN
   IF is_late THEN
     SET message = concat(
       'consumer ', name, ' is new, and lacks the events that other consumers have already received; hint: if it had ',
-      'another name, run `postbox consumers rename OLD ', name, '`; only if it is new and needs those events, run ',
-      '`postbox consumers backfill ', name, ' --since 7d`'
+      'another name, both names now apply each event, until you run `postbox consumers rename OLD ', name, '`; only if ',
+      'it is new and needs those events, run `postbox consumers backfill ', name, ' --since 7d`'
     );
     SET list = json_merge_preserve(list, json_object('code', 'joined', 'subject', '', 'text', message));
   END IF;
@@ -158,7 +158,8 @@ checking: BEGIN
 
     SET message = concat(
       'consumer ', quoted, ' has the same event types as ', name, ', and has stopped; it still collects events, and would ',
-      'apply them too; hint: only if ', name, ' is its new name, run `postbox consumers rename ', quoted, ' ', name, '`'
+      'apply them too; hint: if it is another program, start it again; only if ', name, ' has replaced it, run ',
+      '`postbox consumers rename ', quoted, ' ', name, '`'
     );
     SET list = json_merge_preserve(list, json_object('code', 'renamed', 'subject', other_name, 'text', message));
   END IF;

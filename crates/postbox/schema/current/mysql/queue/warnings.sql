@@ -84,7 +84,8 @@ BEGIN
   END LOOP;
   CLOSE unhandled;
 
-  SELECT coalesce(types, c.event_types) INTO types
+  -- A rename marks the events that it has moved as ignored by the old name.
+  SELECT IF(c.renamed_to IS NULL, coalesce(types, c.event_types), NULL) INTO types
   FROM {schema}.queue_consumer c
   WHERE c.consumer = who;
 

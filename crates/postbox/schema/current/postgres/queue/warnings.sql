@@ -91,9 +91,10 @@ BEGIN
     RETURN NEXT;
   END LOOP;
 
+  -- A rename marks the events that it has moved as ignored by the old name.
   SELECT coalesce(types, c.event_types::jsonb) INTO wanted
   FROM {schema}.queue_consumer c
-  WHERE c.consumer = consumer;
+  WHERE c.consumer = consumer AND c.renamed_to IS NULL;
 
   -- By default, the outbox keeps an event for seven days.
   FOR subject IN SELECT jsonb_array_elements_text(wanted) LOOP

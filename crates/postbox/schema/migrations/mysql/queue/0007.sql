@@ -763,8 +763,8 @@ checking: BEGIN
   IF is_late THEN
     SET message = concat(
       'consumer ', name, ' is new, and lacks the events that other consumers have already received; hint: if it had ',
-      'another name, run `postbox consumers rename OLD ', name, '`; only if it is new and needs those events, run ',
-      '`postbox consumers backfill ', name, ' --since 7d`'
+      'another name, both names now apply each event, until you run `postbox consumers rename OLD ', name, '`; only if ',
+      'it is new and needs those events, run `postbox consumers backfill ', name, ' --since 7d`'
     );
     SET list = json_merge_preserve(list, json_object('code', 'joined', 'subject', '', 'text', message));
   END IF;
@@ -801,7 +801,8 @@ checking: BEGIN
 
     SET message = concat(
       'consumer ', quoted, ' has the same event types as ', name, ', and has stopped; it still collects events, and would ',
-      'apply them too; hint: only if ', name, ' is its new name, run `postbox consumers rename ', quoted, ' ', name, '`'
+      'apply them too; hint: if it is another program, start it again; only if ', name, ' has replaced it, run ',
+      '`postbox consumers rename ', quoted, ' ', name, '`'
     );
     SET list = json_merge_preserve(list, json_object('code', 'renamed', 'subject', other_name, 'text', message));
   END IF;
@@ -884,7 +885,8 @@ BEGIN
   END LOOP;
   CLOSE unhandled;
 
-  SELECT coalesce(types, c.event_types) INTO types
+  -- A rename marks the events that it has moved as ignored by the old name.
+  SELECT IF(c.renamed_to IS NULL, coalesce(types, c.event_types), NULL) INTO types
   FROM {schema}.queue_consumer c
   WHERE c.consumer = who;
 

@@ -53,7 +53,9 @@ interface Dialect {
         String state = error.getSQLState();
         if (isMissingObject(error)) {
             String command = part.equals("outbox") ? "postbox migrate" : "postbox migrate " + part;
-            return new NotInstalledException(message + "; hint: run `" + command + "`", state, error);
+            boolean isSetUp = part.equals("outbox") || part.equals("queue");
+            String setup = isSetUp ? "for an application with consumers, run `postbox setup`; otherwise " : "";
+            return new NotInstalledException(message + "; hint: " + setup + "run `" + command + "`", state, error);
         }
         if (isSequenceConflict(error)) {
             return new SequenceConflictException(message, state, error);
