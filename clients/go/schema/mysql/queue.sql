@@ -2992,8 +2992,8 @@ checking: BEGIN
   IF is_late THEN
     SET message = concat(
       'consumer ', name, ' is new, and lacks the events that other consumers have already received; hint: if it had ',
-      'another name, run `postbox consumers rename OLD ', name, '`; only if it is new and needs those events, run ',
-      '`postbox consumers backfill ', name, ' --since 7d`'
+      'another name, both names now apply each event, until you run `postbox consumers rename OLD ', name, '`; only if ',
+      'it is new and needs those events, run `postbox consumers backfill ', name, ' --since 7d`'
     );
     SET list = json_merge_preserve(list, json_object('code', 'joined', 'subject', '', 'text', message));
   END IF;
@@ -3030,7 +3030,8 @@ checking: BEGIN
 
     SET message = concat(
       'consumer ', quoted, ' has the same event types as ', name, ', and has stopped; it still collects events, and would ',
-      'apply them too; hint: only if ', name, ' is its new name, run `postbox consumers rename ', quoted, ' ', name, '`'
+      'apply them too; hint: if it is another program, start it again; only if ', name, ' has replaced it, run ',
+      '`postbox consumers rename ', quoted, ' ', name, '`'
     );
     SET list = json_merge_preserve(list, json_object('code', 'renamed', 'subject', other_name, 'text', message));
   END IF;
@@ -3113,7 +3114,8 @@ BEGIN
   END LOOP;
   CLOSE unhandled;
 
-  SELECT coalesce(types, c.event_types) INTO types
+  -- A rename marks the events that it has moved as ignored by the old name.
+  SELECT IF(c.renamed_to IS NULL, coalesce(types, c.event_types), NULL) INTO types
   FROM `postbox`.queue_consumer c
   WHERE c.consumer = who;
 
@@ -3660,5 +3662,5 @@ WHERE locate('MariaDB', version())
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 7, 'db40f6e05b7eed6e', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 7, '663fd136d090a613', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

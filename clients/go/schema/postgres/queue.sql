@@ -4734,8 +4734,8 @@ BEGIN
     code := 'joined';
     text := format(
       'consumer %1$s is new, and lacks the events that other consumers have already received; hint: if it had another '
-        || 'name, run `postbox consumers rename OLD %1$s`; only if it is new and needs those events, run '
-        || '`postbox consumers backfill %1$s --since 7d`',
+        || 'name, both names now apply each event, until you run `postbox consumers rename OLD %1$s`; only if it is new '
+        || 'and needs those events, run `postbox consumers backfill %1$s --since 7d`',
       name);
     RETURN NEXT;
   END IF;
@@ -4793,7 +4793,8 @@ BEGIN
     code := 'renamed';
     text := format(
       'consumer %2$s has the same event types as %1$s, and has stopped; it still collects events, and would apply them '
-        || 'too; hint: only if %1$s is its new name, run `postbox consumers rename %2$s %1$s`',
+        || 'too; hint: if it is another program, start it again; only if %1$s has replaced it, run '
+        || '`postbox consumers rename %2$s %1$s`',
       name, "postbox".queue_quote(subject));
     RETURN NEXT;
   END LOOP;
@@ -4888,9 +4889,10 @@ BEGIN
     RETURN NEXT;
   END LOOP;
 
+  -- A rename marks the events that it has moved as ignored by the old name.
   SELECT coalesce(types, c.event_types::jsonb) INTO wanted
   FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
+  WHERE c.consumer = consumer AND c.renamed_to IS NULL;
 
   -- By default, the outbox keeps an event for seven days.
   FOR subject IN SELECT jsonb_array_elements_text(wanted) LOOP
@@ -5799,7 +5801,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '318b8c6622c1157e', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '468f0f51207dd4fd', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
