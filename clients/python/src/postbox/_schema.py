@@ -14,9 +14,7 @@ _NEEDS_ESCAPE = re.compile(r"['\\%\x00-\x1f]|:(?! )")
 # These turn commit order on, and make events wait for the first consumer.
 _LAST_STEPS = {
     "postgres": (
-        "DO $postbox$ BEGIN "
-        'PERFORM "postbox".set_commit_order(true), "postbox".expect_consumers(); '
-        "END $postbox$;\n"
+        'DO $postbox$ BEGIN PERFORM "postbox".set_commit_order(true), "postbox".expect_consumers(); END $postbox$;\n'
     ),
     "mysql": "CALL `postbox`.expect_consumers();\nCOMMIT;\n",
 }
