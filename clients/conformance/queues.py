@@ -100,11 +100,8 @@ class Queue:
     def count_polls(self):
         """Makes PostgreSQL count the workers' calls, for `polls`."""
         self.db.sql("CREATE SEQUENCE polls")
-        self.db.sql("ALTER FUNCTION postbox.queue_dispatch RENAME TO counted")
-        self.db.sql(
-            """CREATE FUNCTION postbox.queue_dispatch(text, uuid, text, integer, text, integer, integer) RETURNS text
-               LANGUAGE sql AS $$ SELECT nextval('polls'); SELECT postbox.counted($1, $2, $3, $4, $5, $6, $7) $$"""
-        )
+        [source] = self.db.column("SELECT pg_get_functiondef('postbox.queue_serve'::regproc)")
+        self.db.sql(source.replace("\nBEGIN\n", "\nBEGIN\n  PERFORM nextval('public.polls');\n", 1))
 
     def polls(self):
         return self.db.column("SELECT last_value FROM polls")[0]

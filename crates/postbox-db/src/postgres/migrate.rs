@@ -471,7 +471,7 @@ mod tests {
             assert_eq!(step.version, n as i32 + 1);
             let statements = step.template.lines().filter(|line| !line.trim_start().starts_with("--"));
             let words: Vec<String> = statements.flat_map(str::split_whitespace).map(str::to_lowercase).collect();
-            assert!(words.windows(2).all(|pair| pair[0] != "drop" || pair[1] == "constraint"));
+            assert!(words.windows(2).all(|pair| pair[0] != "drop" || ["constraint", "trigger"].contains(&&*pair[1])));
         }
     }
 }

@@ -22,8 +22,9 @@ pub const POSTGRES: &[Files] = &[
     ("audit", files!("postgres": "audit")),
     (
         "queue",
-        files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "report", "failures", "operations", "copies", "lists", "unhandled", "warnings", "mistakes"),
+        files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "leasing", "dispatch",
+            "consumers", "declare", "report", "failures", "operations", "copies", "lists", "unhandled", "warnings",
+            "mistakes"),
     ),
 ];
 

@@ -93,6 +93,31 @@ async fn a_plain_insert_is_refused_by_constraints() {
     }
 }
 
+#[tokio::test]
+async fn an_update_is_refused_like_an_insert() {
+    let refused = [
+        ("event_type = ''", "outbox_names_not_empty"),
+        ("payload_binary = 'x'", "outbox_one_payload"),
+        ("headers = '[]'", "outbox_headers_object"),
+        ("created_at = 'infinity'", "outbox_created_at_finite"),
+    ];
+
+    for version in PgVersion::tested() {
+        let db = Db::fresh(version).await;
+        let client = db.client().await;
+        client.batch_execute("SELECT postbox.publish('a', '1', 'x', '{}')").await.unwrap();
+
+        for (change, constraint) in refused {
+            let error = client.batch_execute(&format!("UPDATE postbox.outbox SET {change}")).await.expect_err(change);
+            let error = error.as_db_error().unwrap();
+            assert_eq!((error.code().code(), error.constraint()), ("23514", Some(constraint)), "{change}");
+        }
+
+        client.batch_execute("UPDATE postbox.outbox SET event_type = 'y'").await.unwrap();
+        assert_eq!(db.event_types().await, ["y"]);
+    }
+}
+
 /// The library validates an event before it sends any SQL. An error from the server would abort the transaction.
 #[tokio::test]
 async fn an_invalid_event_leaves_the_transaction_usable() {

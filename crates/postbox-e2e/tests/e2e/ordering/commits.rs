@@ -313,6 +313,19 @@ fn a_publication_fails_no_commit() {
 }
 
 #[test]
+fn a_failed_assertion_in_a_users_trigger_fails_no_commit() {
+    for site in sites() {
+        site.sql(
+            "CREATE FUNCTION append_only() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN ASSERT false; RETURN NEW; END';
+             CREATE TRIGGER append_only BEFORE UPDATE ON postbox.outbox FOR EACH ROW EXECUTE FUNCTION append_only()",
+        );
+
+        // Both transactions commit. The overtaken event keeps its id, and its writer gets a warning.
+        assert_eq!(site.race(), "second first");
+    }
+}
+
+#[test]
 fn only_an_overtaken_event_changes_its_returned_id() {
     for site in sites() {
         for (rival_order, stays) in [(2, "t"), (1, "f")] {

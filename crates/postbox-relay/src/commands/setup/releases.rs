@@ -40,7 +40,7 @@ const RELEASES: [Release; 4] = [
     },
     Release {
         name: "0.6",
-        postgres: Versions { outbox: 7, inbox: 3, queue: 9 },
+        postgres: Versions { outbox: 8, inbox: 3, queue: 9 },
         mysql: Versions { outbox: 2, inbox: 4, queue: 7 },
         sqlite_outbox: 3,
     },

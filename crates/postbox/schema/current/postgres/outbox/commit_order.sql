@@ -112,7 +112,7 @@ BEGIN
           PERFORM nextval($name$$schema.outbox_id_seq$name$)
           FROM generate_series(0, others_max);
         END IF;
-      EXCEPTION WHEN OTHERS THEN
+      EXCEPTION WHEN OTHERS OR assert_failure THEN
         RAISE WARNING 'postbox: the events of this transaction may be sent out of commit order: %', SQLERRM
           USING HINT = 'Allow an UPDATE of outbox.id at the commit, or lock the aggregate before you publish.';
       END;

@@ -52,6 +52,7 @@ RETURN encode(
   'hex')::uuid;
 
 -- One row per event. PostgreSQL evaluates a new row's columns in order, so the order of the first three matters.
+-- The trigger `guard` checks each row.
 CREATE TABLE {schema}.outbox (
   -- The writer's top-level transaction, even inside a savepoint. It must be assigned before the id is allocated.
   txid           xid8        NOT NULL DEFAULT pg_current_xact_id(),
@@ -78,12 +79,7 @@ CREATE TABLE {schema}.outbox (
   bin            smallint    NOT NULL DEFAULT {schema}.bin(),
 
   -- Paging and replays read by id, and some logical replication publications need a key.
-  PRIMARY KEY (id, bin),
-  CONSTRAINT outbox_names_not_empty CHECK (aggregate_type <> '' AND event_type <> '' AND destination <> ''),
-  CONSTRAINT outbox_one_payload CHECK (payload IS NULL OR payload_binary IS NULL),
-  CONSTRAINT outbox_headers_object CHECK (jsonb_typeof(headers) = 'object'),
-  -- An event's age cannot be computed from infinity.
-  CONSTRAINT outbox_created_at_finite CHECK (isfinite(created_at))
+  PRIMARY KEY (id, bin)
 ) PARTITION BY LIST (bin);
 
 -- Relays read in UTF-8, and one value that cannot be converted would fail its whole page of events. Some encodings

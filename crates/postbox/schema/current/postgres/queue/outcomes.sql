@@ -26,35 +26,39 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  this    uuid;
-  address tid;
-  start   bigint;
-  first   record;
+  addresses tid[];
+  removed   integer;
 BEGIN
-  FOREACH this IN ARRAY lanes LOOP
-    -- The lock waits for a receiver that is adding to the lane, and the next statement has a new snapshot that shows
-    -- those events. That needs READ COMMITTED.
-    SELECT l.ctid, l.head INTO address, start
+  -- The locks wait for a receiver that is adding to a lane, and the next statement has a new snapshot that shows those
+  -- events. That needs READ COMMITTED. The lanes are locked in the order of the array.
+  SELECT array_agg((
+    SELECT l.ctid
     FROM {schema}.queue_lane l
     WHERE l.consumer = consumer AND l.lane = this
-    FOR UPDATE;
+    FOR UPDATE))
+  INTO addresses
+  FROM unnest(lanes) this;
 
-    SELECT e.id, e.state, e.retry_at INTO first
-    FROM {schema}.queue e
-    WHERE e.consumer = consumer AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
-    ORDER BY e.id
-    LIMIT 1;
+  DELETE FROM {schema}.queue_lane l
+  WHERE l.ctid = ANY (addresses)
+    AND (
+      SELECT e.id
+      FROM {schema}.queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1) IS NULL;
+  GET DIAGNOSTICS removed = ROW_COUNT;
 
-    IF FOUND THEN
-      UPDATE {schema}.queue_lane l
-      SET head = first.id,
-        due_at = CASE WHEN first.state = 'dead' THEN 'infinity' ELSE greatest(first.retry_at, now()) END
-      WHERE l.ctid = address;
-    ELSE
-      DELETE FROM {schema}.queue_lane l
-      WHERE l.ctid = address;
-    END IF;
-  END LOOP;
+  IF removed < cardinality(lanes) THEN
+    UPDATE {schema}.queue_lane l
+    SET (head, due_at) = (
+      SELECT e.id, CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
+      FROM {schema}.queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1)
+    WHERE l.ctid = ANY (addresses);
+  END IF;
 END $body$;
 
 -- The retry policy: records the outcome of a lease whose events were not applied. Returns `failure` for the counters,
@@ -141,10 +145,17 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   lease     {schema}.queue_lease;
-  applied   uuid[];
-  lanes     uuid[] := '{}';
-  failures  integer := 0;
-  unhandled {schema}.queue_lease[] := '{}';
+  lanes     uuid[];
+  failures  integer;
+  unhandled {schema}.queue_lease[];
+
+  -- One element for each run of events that was applied.
+  runs       integer := 0;
+  run_leases uuid[];
+  run_times  timestamptz[];
+  run_lanes  uuid[];
+  run_firsts bigint[];
+  run_lasts  bigint[];
 BEGIN
   IF cardinality(leases) = 0 THEN
     RETURN;
@@ -156,30 +167,41 @@ BEGIN
     RETURNING s.*
   LOOP
     lanes := lanes || lease.lanes;
-    IF lease.state <> 'done' THEN
+
+    IF lease.state = 'done' THEN
+      FOR run IN 1..cardinality(lease.lanes) LOOP
+        runs := runs + 1;
+        run_leases[runs] := lease.id;
+        run_times[runs] := lease.ended_at;
+        run_lanes[runs] := lease.lanes[run];
+        run_firsts[runs] := lease.firsts[run];
+        run_lasts[runs] := lease.lasts[run];
+      END LOOP;
+    ELSE
       CASE {schema}.queue_record(lease)
-        WHEN 'failure' THEN failures := failures + 1;
+        WHEN 'failure' THEN failures := coalesce(failures, 0) + 1;
         WHEN 'unhandled' THEN unhandled := unhandled || lease;
         ELSE NULL;
       END CASE;
-      CONTINUE;
     END IF;
-
-    applied := '{}';
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      WITH gone AS (
-        DELETE FROM {schema}.queue e
-        WHERE e.consumer = consumer AND e.lane = lease.lanes[run]
-          AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-          AND e.state IN ('new', 'suspect')
-        RETURNING e.event_id)
-      SELECT applied || array_agg(g.event_id) INTO applied
-      FROM gone g;
-    END LOOP;
-
-    INSERT INTO {schema}.queue_applied (consumer, applied_at, lease, event_ids)
-    VALUES (consumer, lease.ended_at, lease.id, applied);
   END LOOP;
+
+  IF runs > 0 THEN
+    WITH gone AS (
+      DELETE FROM {schema}.queue e
+      USING generate_series(1, runs) n
+      WHERE e.ctid = ANY (ARRAY(
+        SELECT f.ctid
+        FROM {schema}.queue f
+        WHERE f.consumer = consumer AND f.lane = run_lanes[n] AND f.id BETWEEN run_firsts[n] AND run_lasts[n]
+          AND f.state IN ('new', 'suspect')
+        ORDER BY f.id))
+      RETURNING n, e.event_id)
+    INSERT INTO {schema}.queue_applied (consumer, applied_at, lease, event_ids)
+    SELECT consumer, run_times[g.n], run_leases[g.n], array_agg(g.event_id)
+    FROM gone g
+    GROUP BY 2, 3;
+  END IF;
 
   -- The lanes are locked in sorted order, to avoid deadlocks.
   IF cardinality(lanes) > 1 THEN
@@ -191,9 +213,11 @@ BEGIN
     PERFORM {schema}.queue_count(consumer, failures, 0);
   END IF;
 
-  FOREACH lease IN ARRAY unhandled LOOP
-    PERFORM {schema}.queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
-  END LOOP;
+  IF unhandled IS NOT NULL THEN
+    FOREACH lease IN ARRAY unhandled LOOP
+      PERFORM {schema}.queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
+    END LOOP;
+  END IF;
 END $body$;
 
 -- Closes all leases that have ended or expired. `worker` and `held` describe the caller, as in dispatch().

@@ -29,6 +29,9 @@ END $body$;
 --
 -- `events` is as in dispatch(). `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the
 -- worker's leases are safe without another call. The first call, and one about every five seconds, also has `warnings`.
+--
+-- `status` has `wait_ms` if a worker that listens has no reason to call for that long, unless it is notified or a lease
+-- fails. The leases that it finishes meanwhile can wait for its next call.
 CREATE PROCEDURE {schema}.dispatch_leases(
   consumer     text,
   worker       text,
@@ -50,10 +53,11 @@ DECLARE
   is_lost  boolean;
   lost     text[] := '{}';
   drained  boolean;
-  lease_ms bigint;
-  seen_at  timestamptz;
-  revised  boolean;
+  served   record;
   warnings json;
+
+  -- A worker that ends when the queue is empty would never have run for five minutes.
+  skips_downtime boolean := NOT given @> '{"until_empty": true}';
 BEGIN
   IF given #> '{with_transaction,0}' IS NOT NULL THEN
     FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
@@ -68,31 +72,27 @@ BEGIN
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
 
-  -- A change to the declarations can make events return in this call, and its reply must say so.
-  SELECT c.lease_ms, w.seen_at, w.id IS NULL OR w.revision <> c.revision INTO lease_ms, seen_at, revised
-  FROM {schema}.queue_consumer c
-  LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = worker::uuid
-  WHERE c.consumer = consumer;
+  LOOP
+    -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
+    IF given #> '{done,0}' IS NOT NULL THEN
+      PERFORM {schema}.queue_finish(worker::uuid, given -> 'done');
+    ELSE
+      SET LOCAL synchronous_commit = off;
+    END IF;
 
-  -- A worker that ends when the queue is empty would never have run for five minutes.
-  IF seen_at IS NULL AND given -> 'until_empty' IS DISTINCT FROM 'true' THEN
+    served := {schema}.queue_serve(
+      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
+    events := served.events;
+    EXIT WHEN events IS NOT NULL;
+
+    -- This is the worker's first call.
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     PERFORM {schema}.queue_skip_downtime(consumer);
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  END IF;
-
-  -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
-  IF given #> '{done,0}' IS NOT NULL THEN
-    PERFORM {schema}.queue_finish(worker::uuid, given -> 'done');
-  ELSE
-    SET LOCAL synchronous_commit = off;
-  END IF;
-
-  IF given -> 'strict' = 'true' THEN
-    SET LOCAL postbox.strict = 'on';
-  END IF;
-
-  events := {schema}.queue_dispatch(consumer, worker::uuid, name, concurrency, held, max, batch);
+    skips_downtime := false;
+  END LOOP;
 
   IF given #> '{without_transaction,0}' IS NOT NULL THEN
     SET LOCAL enable_seqscan = off;
@@ -115,16 +115,18 @@ BEGIN
       WHERE w.consumer = consumer AND w.id = worker::uuid);
   END IF;
 
-  IF revised OR now() - seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > seen_at THEN
+  -- A change to the declarations can make events return in this call, and its reply must say so.
+  IF served.is_revised OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at THEN
     SELECT coalesce(json_agg(w), '[]') INTO warnings
     FROM {schema}.queue_warnings(consumer, worker::uuid) w;
   END IF;
 
   -- The stored heartbeat can be 900 ms older than this call.
-  status := json_strip_nulls(json_build_object(
-    'lost', lost,
-    'is_drained', drained IS TRUE,
-    'lease_ms', greatest(lease_ms, 3000) - 900,
-    'warnings', warnings));
+  status := concat(
+    '{"lost":', array_to_json(lost),
+    ',"is_drained":', (drained IS TRUE)::text,
+    ',"lease_ms":', greatest(served.lease_ms, 3000) - 900,
+    ',"wait_ms":' || served.wait_ms::text,
+    ',"warnings":' || warnings::text, '}');
   COMMIT;
 END $body$;

@@ -233,7 +233,7 @@ CREATE TABLE {schema}.queue_worker (
   held        jsonb       NOT NULL,              -- see dispatch()
   started_at  timestamptz NOT NULL DEFAULT now(),
   seen_at     timestamptz NOT NULL,
-  due_from    timestamptz NOT NULL,              -- at seen_at, no lane was due before this
+  due_from    timestamptz NOT NULL,              -- at seen_at, no lane was due before this; infinity in a copy
   event_types text,                              -- the result of queue_types_of()
   revision    bigint,                            -- the consumer's revision at that time
   PRIMARY KEY (consumer, id)
