@@ -103,7 +103,8 @@ impl Builder {
         throttle.rate_max = section.rate_max;
 
         let database = settings.database_of(section);
-        let group = database.open(databases, &source_config(settings, name, section), section.event_bytes_limit());
+        let config = source_config(settings, name, section);
+        let group = database.open(databases, &config, section.event_bytes_limit(), looks_for_consumers(settings, name));
         let group = group.map_err(|error| database.misconfigured(error))?;
 
         let stream = Stream::new(group, Arc::new(sink), route, relay_options(settings, name, section))

@@ -16,6 +16,11 @@ use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// The default of `poll_interval` on PostgreSQL for a stream that fills queues. Each poll that finds events causes several
+/// more statements there, so larger batches save more than they do for a broker.
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The outbox or the queue in `[source]`, which has no name, or in one `[sources.NAME]`.
 #[derive(Clone, Copy)]
@@ -274,7 +279,7 @@ impl<'a> Database<'a> {
         !self.is_own_outbox_on_postgres_or_sqlite() && self.product_without_sql().is_none()
     }
 
-    fn source(self) -> Result<Box<dyn SourceOptions>, SourceError> {
+    fn source(self, poll_interval: Option<Duration>) -> Result<Box<dyn SourceOptions>, SourceError> {
         if let Some(dynamodb) = &self.section.dynamodb {
             dynamodb.source()
         } else if let Some(mongodb) = &self.section.mongodb {
@@ -283,14 +288,14 @@ impl<'a> Database<'a> {
             Ok(Box::new(table))
         } else {
             // Unlike `retention`, `chosen_retention` is `None` if the key is not set. A migration then shortens nothing.
-            let SourceSettings { chosen_retention: retention, poll_interval, .. } = *self.section;
+            let retention = self.section.chosen_retention;
             Ok(Box::new(OwnOutbox { location: self.location(), retention, poll_interval }))
         }
     }
 
     /// Creates the source's interface for admin operations. Does not connect.
     pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
-        self.source()?.admin()
+        self.source(None)?.admin()
     }
 
     /// Creates a stream's source. Does not connect.
@@ -299,8 +304,13 @@ impl<'a> Database<'a> {
         databases: &mut Databases,
         config: &SourceConfig,
         event_bytes_max: usize,
+        fills_queues: bool,
     ) -> Result<BoxGroup, SourceError> {
-        self.source()?.group(databases, config, event_bytes_max)
+        let location = self.location();
+        let is_postgres = !location.is_mysql() && location.sqlite_path().is_none();
+        let poll_interval = self.section.poll_interval.or((fills_queues && is_postgres).then_some(QUEUE_POLL_INTERVAL));
+
+        self.source(poll_interval)?.group(databases, config, event_bytes_max)
     }
 
     /// The stream with this name, if it is configured to read this database.

@@ -2,7 +2,7 @@
 //!
 //! The reader sleeps until a writer notifies it, and polls again only while writers may skip their notification, or an
 //! id has been drawn whose event it has not seen. While events arrive without a break, it tells all writers to skip
-//! `NOTIFY`, and polls at a fixed interval.
+//! `NOTIFY`, and polls at a fixed interval. No notification makes it poll sooner than one interval after it has found events.
 //!
 //! The wake lease is a time, stored in the sequence `wake`, before which the outbox's insert trigger skips `NOTIFY`. An
 //! id is drawn when an insert takes it from the id sequence, which shows before the commit. A peek is a cheap
@@ -20,6 +20,8 @@ const SLOWDOWN_FACTOR: u32 = 16;
 /// Neither many readers nor a slow server stretch a shorter configured interval beyond this.
 const INTERVAL_MAX: Duration = Duration::from_millis(64);
 
+/// The shortest pause of a listening reader that is not busy, unless its interval is longer, or below half of this.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The longest pause while an event may come without a notification.
 const PAUSE_AWAKE: Duration = Duration::from_millis(260);
 /// The longest pause. Its poll finds what a rolled back or lost notification has hidden.
@@ -29,6 +31,8 @@ const UNSEEN_FOR: Duration = Duration::from_secs(3);
 
 /// The outbox is busy once this many polls have seen writes without a break.
 const BUSY_POLLS: u32 = 20;
+/// With a long interval, fewer polls are enough: those that fit into this time, and one more.
+const BUSY_AFTER: Duration = Duration::from_millis(500);
 /// The shortest time without writes that counts as a break.
 const BREAK_MIN: Duration = Duration::from_millis(40);
 /// A break also lasts this many intervals, so that the reader's own pause of two intervals is none.
@@ -56,7 +60,7 @@ pub(super) struct Observation {
     pub(super) drawn: u64,
     /// Events that the poll found.
     pub(super) events: u64,
-    /// Whether writers skip `NOTIFY` now: for 20 ms after one of them has notified, and during a wake lease.
+    /// Whether writers skip `NOTIFY` now: for 20 ms after two of them have notified in that time, and during a wake lease.
     pub(super) writers_skip: bool,
     /// The poll's response time. `None` for a peek.
     pub(super) took: Option<Duration>,
@@ -112,6 +116,8 @@ pub(super) struct PollPacer {
 
     /// When a poll last saw writes.
     written_at: Instant,
+    /// When a poll last found events.
+    found_at: Option<Instant>,
     /// The polls that have seen writes since the last break.
     streak: u32,
 
@@ -133,6 +139,7 @@ impl PollPacer {
             unseen: UnseenIds { count: 1, grew_at: now },
             polled_at: None,
             written_at: now,
+            found_at: None,
             streak: 0,
             writers_skip: false,
             is_notified: true,
@@ -142,7 +149,12 @@ impl PollPacer {
     }
 
     fn is_busy(&self) -> bool {
-        self.streak >= BUSY_POLLS
+        self.streak >= BUSY_POLLS || self.interval * self.streak.saturating_sub(1) >= BUSY_AFTER
+    }
+
+    /// The time before which a notification causes no poll. Events that follow each other closely then share one.
+    pub(super) fn earliest_poll(&self) -> Option<Instant> {
+        self.found_at.map(|at| at + self.interval)
     }
 
     /// Whether an unchanged id sequence would show that there is nothing to read.
@@ -160,6 +172,9 @@ impl PollPacer {
         if let Some(took) = seen.took {
             self.responses.record(took);
             self.polled_at = Some(now);
+        }
+        if seen.events > 0 {
+            self.found_at = Some(now);
         }
         self.unseen.record(now, seen);
 
@@ -213,7 +228,9 @@ impl PollPacer {
         } else {
             quiet.clamp(PAUSE_AWAKE, PAUSE_ASLEEP)
         };
-        pause.max(2 * interval)
+
+        let shortest = if is_listening { PAUSE_MIN.clamp(interval, 2 * interval) } else { 2 * interval };
+        pause.max(shortest)
     }
 }
 

@@ -8,7 +8,7 @@
 //! `OFFSET 0` keeps the planner from merging a subquery into the outer query.
 
 use crate::outbox::postgres::options::PostgresOptions;
-use crate::outbox::postgres::schema::event_row::{sent_columns, stored_columns};
+use crate::outbox::postgres::schema::event_row::{PLAIN_COLUMNS, sent_columns, stored_columns};
 use crate::outbox::postgres::schema::layout::{Layout, regclass, sequence_value_sql};
 use crate::outbox::postgres::state::id_bounds;
 use postbox::schema::quote;
@@ -150,26 +150,22 @@ fn poll_sql(parts: &Fragments<'_>, events_max: usize) -> String {
     // `drawn` is the id sequence's value.
     let n = events_max + 1;
 
-    // The events of transactions that began after the snapshot $1.
-    let began_since = format!(
-        "SELECT {stored}
-         FROM {schema}.outbox
-         WHERE {is_wanted}
-           AND txid >= pg_snapshot_xmax($1::pg_snapshot)
-           AND txid < pg_snapshot_xmax(s.s2)
-           AND pg_visible_in_snapshot(txid, s.s2)
-         ORDER BY txid, id
-         LIMIT {n}"
-    );
+    // The transactions that began after the snapshot $1 are one range. Each one that was running at $1 and has ended is another.
+    let ranges = "SELECT pg_snapshot_xmax($1::pg_snapshot) AS first, pg_snapshot_xmax(s.s2) AS after
+         UNION ALL
+         SELECT x, (x::text::bigint + 1)::text::xid8
+         FROM pg_snapshot_xip($1::pg_snapshot) x
+         WHERE pg_visible_in_snapshot(x, s.s2)
+         OFFSET 0";
 
-    // The events of transactions that were running at the snapshot $1 and have ended.
-    let ended_since = format!(
+    // Each poll prepares this subquery's expressions once per partition, so it selects only plain columns.
+    let events = format!(
         "SELECT r.*
-         FROM (SELECT x FROM pg_snapshot_xip($1::pg_snapshot) x WHERE pg_visible_in_snapshot(x, s.s2) OFFSET 0) t
+         FROM ({ranges}) t
          CROSS JOIN LATERAL (
-           SELECT {stored}
+           SELECT {PLAIN_COLUMNS}
            FROM {schema}.outbox
-           WHERE {is_wanted} AND txid >= t.x AND txid <= t.x
+           WHERE {is_wanted} AND txid >= t.first AND txid < t.after AND pg_visible_in_snapshot(txid, s.s2)
            ORDER BY txid, id
            LIMIT {n}
          ) r
@@ -185,10 +181,10 @@ fn poll_sql(parts: &Fragments<'_>, events_max: usize) -> String {
            {guard}
          ) s
          LEFT JOIN LATERAL (
-           SELECT *
+           SELECT found, k, {stored}
            FROM (
              SELECT count(*) OVER () AS found, row_number() OVER () AS k, u.*
-             FROM (({began_since}) UNION ALL ({ended_since})) u
+             FROM ({events}) u
            ) w WHERE found < {n} OR k = 1 ORDER BY id) o ON true"
     )
 }

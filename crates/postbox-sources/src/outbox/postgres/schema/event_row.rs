@@ -5,6 +5,11 @@ use crate::shared::size_limit::{self, content_sql, name_sql};
 use postbox_engine::{EventParts, PageBuilder};
 use std::borrow::Cow;
 
+/// The outbox's columns that [`stored_columns`] reads.
+pub(crate) const PLAIN_COLUMNS: &str =
+    "id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
+    payload, payload_binary, content_type, headers, destination, created_at, available_at";
+
 /// The select list of an inner query on the outbox table. The outer query selects `sent_columns` from its result.
 ///
 /// `available_at` is null unless it is in the future. `oversize` is the event's size in bytes if that exceeds

@@ -49,24 +49,27 @@ fn run_at(interval: Duration, writes: Vec<Write>, wake: Wake) -> Outcome {
     let mut drawn = 0;
     let mut skip_until = 0;
     let mut due = start;
+    let mut is_notified = false;
 
     for ms in 0..(SECONDS + 3) * 1_000 {
         while let Some(write) = writes.next_if(|write| write.inserts_at == ms) {
             drawn += 1;
             unread.extend(write.commits.then_some(write.ends_at));
             if wake == Wake::On && ms >= skip_until {
-                skip_until = ms + 20;
+                skip_until = if ms < skip_until + 20 { ms + 20 } else { ms - 1 };
                 notifications.extend(write.commits.then_some(write.ends_at));
                 outcome.notifications += 1;
             }
         }
 
         let now = start + Duration::from_millis(ms);
-        let is_notified = notifications.extract_if(.., |at| *at == ms).count() > 0;
-        if !is_notified && now < due {
+        is_notified |= notifications.extract_if(.., |at| *at == ms).count() > 0;
+        let next_look = if is_notified { pacer.earliest_poll().unwrap_or(now) } else { due };
+        if now < next_look {
             continue;
         }
 
+        let is_notified = std::mem::take(&mut is_notified);
         if is_notified {
             pacer.notified();
         }
@@ -100,7 +103,7 @@ fn run_at(interval: Duration, writes: Vec<Write>, wake: Wake) -> Outcome {
 
 #[test]
 fn statements_are_in_proportion_to_the_events_up_to_a_fixed_rate() {
-    for (rate, statements_max) in [(0, 1), (2, 10), (20, 55), (200, 205), (1_000, 205)] {
+    for (rate, statements_max) in [(0, 1), (2, 6), (20, 36), (200, 205), (1_000, 205)] {
         let outcome = run(random(rate, 2), Wake::On);
         assert!(outcome.statements / SECONDS <= statements_max && outcome.longest_delay <= 10, "{rate}: {outcome:?}");
     }
@@ -117,6 +120,25 @@ fn a_busy_outbox_is_polled_at_the_configured_interval() {
             let expected = polls * 8 / 10..polls * 11 / 10 + renewals + 20;
             assert!(expected.contains(&outcome.statements), "{interval_ms} ms: {outcome:?}");
         }
+    }
+}
+
+#[test]
+fn a_lone_event_needs_one_poll_and_goes_at_once() {
+    for interval_ms in [5, 20] {
+        let writes = (1..=SECONDS * 10).map(|n| Write { inserts_at: n * 100, ends_at: n * 100 + 2, commits: true });
+        let outcome = run_at(Duration::from_millis(interval_ms), writes.collect(), Wake::On);
+
+        // The further statements are those of the start, and of the quiet seconds at the end.
+        assert!(outcome.statements <= SECONDS * 10 + 20 && outcome.longest_delay == 0, "{interval_ms} ms: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_long_interval_limits_the_statements_at_any_rate() {
+    for rate in [2, 20, 200] {
+        let outcome = run_at(Duration::from_millis(500), random(rate, 2), Wake::On);
+        assert!(outcome.statements / SECONDS <= 3 && outcome.longest_delay <= 1_000, "{rate}: {outcome:?}");
     }
 }
 
@@ -146,10 +168,11 @@ fn a_writer_that_has_skipped_its_notification_is_found() {
     for (first_commits, length, delay_max) in
         [(true, 50, 50), (true, 2_000, 260), (true, 9_000, 1_000), (false, 1, 1_000)]
     {
-        let first = Write { inserts_at: 10_000, ends_at: 10_002, commits: first_commits };
+        let [first, second] =
+            [9_995, 10_000].map(|at| Write { inserts_at: at, ends_at: at + 2, commits: first_commits });
         let silent = Write { inserts_at: 10_019, ends_at: 10_019 + length, commits: true };
 
-        let outcome = run(vec![first, silent], Wake::On);
+        let outcome = run(vec![first, second, silent], Wake::On);
         assert!(outcome.longest_delay <= delay_max, "{length} ms: {outcome:?}");
     }
 }

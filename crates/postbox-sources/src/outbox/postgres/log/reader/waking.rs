@@ -1,10 +1,11 @@
 //! What the reader does between two polls: it waits, peeks at the id sequence, and updates the wake lease.
 //!
 //! The wake lease is a time that is stored in the sequence `wake`. Until that time, writers skip their `NOTIFY`, so the
-//! reader must poll. A busy reader keeps it in the future, and a writer that notifies sets it a moment ahead.
+//! reader must poll. A busy reader keeps it in the future, and the second of two close writers sets it a moment ahead.
 
 use super::Reader;
 use crate::outbox::postgres::log::pacing::{Observation, WAKE_LEASE, WakeAction};
+use futures_util::FutureExt;
 use postbox::schema::quote;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
@@ -38,6 +39,7 @@ impl Reader {
             let is_notified = tokio::time::timeout_at(due.into(), self.wake.notified.notified()).await.is_ok();
             if is_notified {
                 self.pacer.notified();
+                self.collect_writes().await;
             }
 
             begun = Instant::now();
@@ -46,6 +48,14 @@ impl Reader {
             }
             let Some(unchanged) = self.peek().await? else { return Ok(()) };
             seen = unchanged;
+        }
+    }
+
+    /// Waits until a notification may cause a poll. That poll also answers the notifications that come meanwhile.
+    async fn collect_writes(&self) {
+        if let Some(earliest) = self.pacer.earliest_poll().filter(|at| *at > Instant::now()) {
+            tokio::time::sleep_until(earliest.into()).await;
+            self.wake.notified.notified().now_or_never();
         }
     }
 
