@@ -27,6 +27,8 @@ type dispatcher[Tx any] struct {
 	missingAt time.Time
 	// emptyAt is when a stopping worker's last slot became free.
 	emptyAt time.Time
+	// quietFor is the wait that the reply in this step has named, if the worker may follow it. Otherwise it is 0.
+	quietFor time.Duration
 	// warned has the warnings in the database's previous list.
 	warned map[warningKey]bool
 }
@@ -36,10 +38,19 @@ func (d *dispatcher[Tx]) loop() {
 	for d.ctx.Err() == nil && !d.hasFinished() {
 		d.failureLog.tick(d.ctx, time.Now())
 
+		// This step sees every lease that has committed so far.
+		select {
+		case <-d.commits:
+		default:
+		}
+		d.quietFor = 0
+
 		switch hasTaken, err := d.step(); {
 		case err != nil:
 			d.report(err)
 			wait = min(2*wait, reconnectDelay)
+		case d.quietFor > 0:
+			wait = d.held.untilDrop(min(d.quietFor, d.config.PollInterval, heartbeatInterval), time.Now())
 		case hasTaken:
 			wait = idleMin
 		default:
@@ -47,7 +58,7 @@ func (d *dispatcher[Tx]) loop() {
 			wait = max(d.held.untilDrop(wait, time.Now()), idleMin)
 		}
 
-		if pause(d.ctx, wait, d.wakes) {
+		if d.sleep(wait) {
 			wait = idleMin
 		}
 	}
@@ -58,6 +69,24 @@ func (d *dispatcher[Tx]) loop() {
 	if err := d.leave(); err != nil && d.failure.Load() == nil {
 		d.warn("could not leave the queue; the worker's leases will expire", "error", err)
 	}
+}
+
+// sleep reports whether something has ended the wait. A commit does not end a wait that the database has named.
+func (d *dispatcher[Tx]) sleep(wait time.Duration) bool {
+	commits := d.commits
+	if d.quietFor > 0 {
+		commits = nil
+	}
+
+	select {
+	case <-d.wakes:
+		return true
+	case <-commits:
+		return true
+	case <-d.ctx.Done():
+	case <-time.After(wait):
+	}
+	return false
 }
 
 // hasFinished reports whether the worker is stopping, holds no lease, and has tried to report its completions.
@@ -132,6 +161,9 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 	}
 	if reply.IsDrained {
 		d.stop()
+	}
+	if d.isListening.Load() && d.mode != untilEmpty && !d.isStopping() {
+		d.quietFor = time.Duration(reply.WaitMillis) * time.Millisecond
 	}
 
 	for _, l := range reply.leases {

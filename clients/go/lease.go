@@ -39,6 +39,9 @@ type reply struct {
 	Lost        []string `json:"lost"`
 	IsDrained   bool     `json:"is_drained"`
 	LeaseMillis int64    `json:"lease_ms"`
+	// WaitMillis is for how long a worker that listens has no reason to call, unless it is notified or a lease ends
+	// without a commit. It is 0 if the database names no wait.
+	WaitMillis int64 `json:"wait_ms"`
 	// Warnings has all of the database's present warnings. It is nil if this reply does not list them.
 	Warnings []queueWarning `json:"warnings"`
 

@@ -43,6 +43,8 @@ type run[Tx any] struct {
 	externalHandler HandlerWithoutTransaction
 	held            held
 	wakes           chan struct{}
+	commits         chan struct{}
+	isListening     atomic.Bool
 	failure         atomic.Pointer[error]
 	failureLog      failureLog
 	// borrowed counts the connections that the slots have.
@@ -94,6 +96,7 @@ func (w *Worker[Tx]) newRun() (*run[Tx], error) {
 		held:            held{slots: w.config.Concurrency, running: map[string]timedLease{}},
 		failureLog:      failureLog{logger: w.logger, consumer: w.consumer},
 		wakes:           make(chan struct{}, 1),
+		commits:         make(chan struct{}, 1),
 		cancelling:      make(chan struct{}),
 	}, nil
 }
@@ -186,12 +189,16 @@ func (r *run[Tx]) listen() {
 	}
 
 	subscription := adapter.Subscription{Channel: "postbox_queue", Timeout: r.statementTimeout, OwnSession: r.ownSession}
+	subscription.Started = func() { r.setListening(true) }
+
 	for !r.isStopping() {
 		err := listener.Listen(r.stopping, subscription, func(consumer string) {
 			if consumer == r.consumer {
 				r.wake()
 			}
 		})
+		r.setListening(false)
+
 		if errors.Is(err, adapter.ErrNotDirect) {
 			r.logger().InfoContext(r.ctx, "postbox: the worker polls and does not listen, because its connection is not "+
 				"direct; hint: call SetOwnSession(true) only if every connection has a server session of its own, as in "+
@@ -201,6 +208,13 @@ func (r *run[Tx]) listen() {
 
 		// Other errors need no report: the dispatcher polls meanwhile, and logs a database that is unavailable.
 		pause(r.stopping, reconnectDelay, nil)
+	}
+}
+
+// setListening wakes the dispatcher after a change, because a notification may have been missed.
+func (r *run[Tx]) setListening(isListening bool) {
+	if r.isListening.Swap(isListening) != isListening {
+		r.wake()
 	}
 }
 

@@ -30,11 +30,15 @@ func (r *run[Tx]) occupySlot(l *lease) {
 	for l != nil {
 		a := &attempt[Tx]{run: r, lease: l, firstID: l.messages[0].ID}
 		a.setCurrent(l.messages[0])
-		rest := a.handle()
+		rest, hasCommitted := a.handle()
 		r.held.finish(l, rest, time.Now())
 
 		l = r.nextLease()
-		r.wake()
+		if hasCommitted {
+			signal(r.commits)
+		} else {
+			r.wake()
+		}
 	}
 }
 
@@ -56,7 +60,7 @@ func (a *attempt[Tx]) setCurrent(message *Message) {
 	a.current.Store(&original)
 }
 
-func (a *attempt[Tx]) handle() remainder {
+func (a *attempt[Tx]) handle() (rest remainder, hasCommitted bool) {
 	work := a.applyInTurn
 	if a.lease.isExternal {
 		work = a.callExternal
@@ -64,11 +68,11 @@ func (a *attempt[Tx]) handle() remainder {
 
 	switch failure := work(); {
 	case failure != nil:
-		return a.record(failure)
+		return a.record(failure), false
 	case a.lease.isExternal:
-		return successToReport
+		return successToReport, false
 	default:
-		return nothingToReport
+		return nothingToReport, true
 	}
 }
 

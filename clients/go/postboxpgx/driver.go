@@ -105,6 +105,8 @@ func (d driver) Listen(ctx context.Context, subscription adapter.Subscription, n
 	if _, err := own.Exec(setup, "LISTEN "+pgx.Identifier{subscription.Channel}.Sanitize()); err != nil {
 		return err
 	}
+	subscription.Started()
+
 	for {
 		notification, err := own.WaitForNotification(ctx)
 		if err != nil {

@@ -88,6 +88,8 @@ type Subscription struct {
 	Timeout time.Duration
 	// OwnSession is the application's statement that every connection has a server session of its own.
 	OwnSession bool
+	// Started is called once no notification can be missed any more.
+	Started func()
 }
 
 // Listener is a Pool that can receive PostgreSQL's notifications.

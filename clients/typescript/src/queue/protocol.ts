@@ -32,6 +32,8 @@ export interface Reply {
   lost: string[];
   isDrained: boolean;
   leaseMs: number;
+  /** For how long a worker that listens has no reason to call, unless it is notified or a lease ends without a commit. */
+  waitMs?: number | undefined;
   /** All of the database's present warnings. Only some replies list them. */
   warnings?: Warning[] | undefined;
 }

@@ -32,6 +32,7 @@ interface Status {
   lost: string[];
   is_drained: boolean;
   lease_ms: number;
+  wait_ms?: number;
   warnings?: Reply["warnings"];
 }
 
@@ -99,7 +100,7 @@ export class Queue<Tx> {
     const status = JSON.parse(String(result[0]?.status)) as Status;
     const leases = toLeases(this.#protocol.leasedRows(result), "current");
     const { lost, warnings } = status;
-    return { leases, lost, isDrained: status.is_drained, leaseMs: status.lease_ms, warnings };
+    return { leases, lost, isDrained: status.is_drained, leaseMs: status.lease_ms, waitMs: status.wait_ms, warnings };
   }
 
   begin(session: Session<Tx>, lease: Lease): Promise<Tx> {

@@ -27,6 +27,7 @@ export interface Subscription {
   /** Whether the application states that every connection has a server session of its own. */
   ownSession: boolean;
   wake: () => void;
+  setListening: (isListening: boolean) => void;
 }
 
 interface Listener extends Closable, EventEmitter {
@@ -106,6 +107,8 @@ export async function watchPool(
   while (subscription && !stop.aborted) {
     // The worker polls meanwhile, and reports a database that is unavailable.
     const outcome = await listen(pool, subscription, stop).catch(ignore);
+    subscription.setListening(false);
+
     if (outcome === "not direct") {
       debug(
         "consumer %s: the worker polls and does not listen, because its connection is not shown to be direct; " +
@@ -144,8 +147,13 @@ async function listen(pool: PgPool, subscription: Subscription, stop: AbortSigna
 
       const listening = client.connect().then(async () => {
         // Behind a pooler in transaction mode, LISTEN would stay on a server session that other clients share.
-        if (ownSession || (await isDirect(client))) await client.query("LISTEN postbox_queue");
-        else resolve("not direct");
+        if (!ownSession && !(await isDirect(client))) {
+          resolve("not direct");
+          return;
+        }
+
+        await client.query("LISTEN postbox_queue");
+        subscription.setListening(true);
       });
       within(STATEMENT_TIMEOUT_MS, listening).catch(reject);
     });

@@ -32,6 +32,9 @@ export class Dispatcher<Tx> {
   #failedAt: number | undefined;
   /** The code and the subject of each warning in the database's previous list. */
   #warned = new Set<string>();
+  #isListening = false;
+  /** The wait that the reply in this step has named, if the worker may follow it. A commit does not end that wait. */
+  #quietMs: number | undefined;
   #isWoken = false;
   #endSleep: (() => void) | undefined;
 
@@ -48,6 +51,12 @@ export class Dispatcher<Tx> {
     this.#endSleep?.();
   };
 
+  /** A change wakes the dispatcher, because a notification may have been missed. */
+  readonly setListening = (isListening: boolean): void => {
+    if (this.#isListening !== isListening) this.wake();
+    this.#isListening = isListening;
+  };
+
   /** Returns once the worker is stopping and holds no lease. */
   async work(): Promise<void> {
     let pauseMs = PAUSE_MS_MIN;
@@ -56,7 +65,8 @@ export class Dispatcher<Tx> {
       this.#run.failureLog.tick(performance.now());
 
       try {
-        pauseMs = (await this.#step()) ? PAUSE_MS_MIN : Math.min(pauseMs * 2, this.#idleMsMax());
+        const hasLeases = await this.#step();
+        pauseMs = Math.min(this.#quietMs ?? (hasLeases ? PAUSE_MS_MIN : pauseMs * 2), this.#idleMsMax());
       } catch (error) {
         this.#mustReturn = true;
         this.#failedAt ??= performance.now();
@@ -113,6 +123,7 @@ export class Dispatcher<Tx> {
   async #step(): Promise<boolean> {
     const run = this.#run;
     const now = performance.now();
+    this.#quietMs = undefined;
     if (this.#held.dropWaiting(run.isStopping, now)) this.#mustReturn = true;
 
     const mayTake = !this.#mustReturn && !run.isStopping;
@@ -121,10 +132,11 @@ export class Dispatcher<Tx> {
     if (wanted === 0 && !isDue) return false;
 
     const isIdle = mayTake && this.#held.size === 0;
-    const { leases, isDrained } = await this.#dispatch(wanted, isIdle && this.#until === "empty");
+    const { leases, isDrained, waitMs } = await this.#dispatch(wanted, isIdle && this.#until === "empty");
     this.#answeredAt = performance.now();
     this.#failedAt = undefined;
     this.#mustReturn = false;
+    if (this.#isListening && this.#until === "stopped" && !run.isStopping) this.#quietMs = waitMs;
 
     this.#held.add(leases, this.#answeredAt);
     this.#fillSlots();
@@ -176,10 +188,12 @@ export class Dispatcher<Tx> {
   async #occupySlot(lease: Lease): Promise<void> {
     const attempt = new Attempt(this.#run, lease);
     let settled: Settled = "unrecorded";
+    let hasCommitted = false;
 
     try {
       const failure = await attempt.apply();
       settled = await attempt.settle(failure);
+      hasCommitted = !failure && settled === "recorded";
       this.#checkProgress(failure);
     } catch (error) {
       this.#run.fail(error);
@@ -187,7 +201,7 @@ export class Dispatcher<Tx> {
 
     this.#held.finish(lease, settled, performance.now());
     this.#fillSlots();
-    this.wake();
+    if (!hasCommitted || this.#quietMs === undefined) this.wake();
   }
 
   /** A lease that cannot begin uses no attempt, so the queue would never become empty. */

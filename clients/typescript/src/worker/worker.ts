@@ -143,7 +143,8 @@ export class Worker<Tx> {
     this.#checkPool(run);
 
     const ended = new AbortController();
-    const subscription = listen ? { consumer, ownSession, wake: dispatcher.wake } : undefined;
+    const { wake, setListening } = dispatcher;
+    const subscription = listen ? { consumer, ownSession, wake, setListening } : undefined;
     const watching = protocol.watch?.(subscription, ended.signal);
     this.#activeRuns += 1;
     await Promise.race([dispatcher.work(), run.overdue.promise]);

@@ -12,6 +12,7 @@ use super::pacing::{HEARTBEAT, Pacing};
 use super::protocol::{QueueDatabase, Reply, Report, Request, Version, Warning, has_sqlstate, is_fatal};
 use super::run::{Phase, Run};
 use ::sqlx::Error;
+use futures_util::FutureExt;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,14 @@ const UNKNOWN_CONSUMER: &str = "PB011";
 pub(super) enum Until {
     Stopped,
     Empty,
+}
+
+/// The result of one turn of the dispatcher.
+enum Step {
+    /// The database sees no reason to call for this long, whether or not it has given leases.
+    Quiet(Duration),
+    Leased,
+    Nothing,
 }
 
 pub(super) struct Dispatcher<'a, DB: QueueDatabase> {
@@ -63,9 +72,15 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         while !run.is_stopping() || run.held().len() > 0 {
             run.failure_log().tick(Instant::now());
 
-            match self.step().await {
-                Ok(true) => pacing.reset(),
-                Ok(false) => pacing.found_nothing(self.answered_at.elapsed()),
+            // This step sees every lease that has committed so far.
+            run.wake.committed.notified().now_or_never();
+            let step = self.step().await;
+            let is_quiet = matches!(step, Ok(Step::Quiet(_)));
+
+            match step {
+                Ok(Step::Quiet(wait)) => pacing.wait(wait),
+                Ok(Step::Leased) => pacing.reset(),
+                Ok(Step::Nothing) => pacing.found_nothing(self.answered_at.elapsed()),
                 Err(error) => {
                     self.handle_error(error);
                     pacing.failed();
@@ -73,8 +88,9 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
             }
 
             tokio::select! {
-                biased; // both only end the wait
-                () = run.wake.notified() => pacing.reset(),
+                biased; // they all only end the wait
+                () = run.wake.urgent.notified() => pacing.reset(),
+                () = run.wake.committed.notified(), if !is_quiet => pacing.reset(),
                 () = tokio::time::sleep(pacing.pause) => {}
             }
         }
@@ -99,8 +115,8 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         }
     }
 
-    /// Calls the database if there is a reason to, and returns whether that gave any lease.
-    async fn step(&mut self) -> Result<bool, Error> {
+    /// Calls the database if there is a reason to.
+    async fn step(&mut self) -> Result<Step, Error> {
         let run = self.run;
         let now = Instant::now();
         let wait_max = if run.is_stopping() { Duration::ZERO } else { WAIT_MAX };
@@ -112,7 +128,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         let wanted = if may_take { run.held().wanted(run.queue.settings.concurrency, now) } else { 0 };
         let is_heartbeat_due = now - self.answered_at >= HEARTBEAT;
         if wanted == 0 && !has_dropped && !is_heartbeat_due {
-            return Ok(false);
+            return Ok(Step::Nothing);
         }
 
         // Only an idle worker asks whether the queue is drained, because finishing a lease can make further events due.
@@ -126,7 +142,13 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         if has_leases {
             run.add(reply.leases);
         }
-        Ok(has_leases)
+
+        let may_wait = run.wake.is_listening() && self.until == Until::Stopped && !run.is_stopping();
+        Ok(match reply.status.wait_ms {
+            Some(wait_ms) if may_wait => Step::Quiet(Duration::from_millis(wait_ms)),
+            _ if has_leases => Step::Leased,
+            _ => Step::Nothing,
+        })
     }
 
     async fn call(&mut self, max: usize, until_empty: bool) -> Result<Reply, Error> {

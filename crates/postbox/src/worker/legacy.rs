@@ -107,7 +107,7 @@ async fn take<DB: QueueDatabase>(run: &Run<DB>, request: &Request) -> Result<Rep
         // This version has no routine `is_drained`. A worker that runs until the queue is empty stops when it gets no lease.
         reply.status.is_drained = request.report.until_empty;
     } else {
-        run.wake.notify_one(); // further slots may be free
+        run.wake.urgent.notify_one(); // further slots may be free
     }
     Ok(reply)
 }

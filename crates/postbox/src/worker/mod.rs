@@ -31,6 +31,7 @@ mod settings;
 mod signals;
 mod slot;
 mod test_relay;
+mod wake;
 
 pub use consumer::Consumer;
 pub use declaration::Declaration;

@@ -5,10 +5,10 @@ use super::protocol::{
     Checked, LeasedEvent, QueueDatabase, TRANSACTION_ENDED, Version, has_sqlstate, is_missing, leased_rows,
     rolls_back_transaction, row_methods, undecodable,
 };
+use super::wake::Wake;
 use ::sqlx::mysql::MySqlDatabaseError;
 use ::sqlx::{AssertSqlSafe, Error, MySql, MySqlConnection, MySqlPool, Row};
 use futures_util::StreamExt;
-use tokio::sync::Notify;
 
 /// A deadlock rolls back the whole transaction. With autocommit, each further statement of the handler would then commit
 /// by itself. `RESET` restores the saved setting once the transaction has ended.
@@ -110,7 +110,7 @@ impl Protocol for MySql {
     }
 
     /// Never wakes the worker, which finds new events by polling.
-    async fn listen(_: &MySqlPool, _: &str, _: bool, _: &Notify) {
+    async fn listen(_: &MySqlPool, _: &str, _: bool, _: &Wake) {
         std::future::pending().await
     }
 }

@@ -3,13 +3,13 @@
 //! `LISTEN` lasts as long as the server session, and a pooler passes that session on to other clients. So the worker listens
 //! only if the connection is direct, or if the application says that the session is its own.
 
+use super::wake::Wake;
 use ::sqlx::postgres::{PgListener, PgPoolOptions};
 use ::sqlx::{Error, Executor, PgPool, Row};
 use std::hash::{BuildHasher, RandomState};
-use tokio::sync::Notify;
 
 /// Notifies `wake` whenever the consumer has new events. Never returns.
-pub(super) async fn listen(pool: &PgPool, consumer: &str, is_own_session: bool, wake: &Notify) {
+pub(super) async fn listen(pool: &PgPool, consumer: &str, is_own_session: bool, wake: &Wake) {
     let name = format!("postbox listener {:016x}", RandomState::new().hash_one(consumer));
     let options = (*pool.connect_options()).clone().application_name(&name);
     let own = PgPoolOptions::new().max_connections(1).connect_lazy_with(options);
@@ -23,6 +23,7 @@ pub(super) async fn listen(pool: &PgPool, consumer: &str, is_own_session: bool, 
 
     // The worker polls meanwhile, and reports a database that is unavailable.
     while let Err(error) = Box::pin(listen_once()).await {
+        wake.set_listening(false);
         tracing::debug!(%error, "cannot listen for new events");
         tokio::time::sleep(super::RECONNECT_DELAY).await;
     }
@@ -44,13 +45,14 @@ async fn has_started_session(pool: &PgPool, name: &str) -> Result<bool, Error> {
 }
 
 /// Ends only with an error.
-async fn relay_notifications(pool: &PgPool, consumer: &str, wake: &Notify) -> Result<(), Error> {
+async fn relay_notifications(pool: &PgPool, consumer: &str, wake: &Wake) -> Result<(), Error> {
     let mut listener = PgListener::connect_with(pool).await?;
     listener.listen("postbox_queue").await?;
+    wake.set_listening(true);
 
     loop {
         if listener.recv().await?.payload() == consumer {
-            wake.notify_one();
+            wake.urgent.notify_one();
         }
     }
 }

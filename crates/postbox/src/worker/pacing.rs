@@ -1,5 +1,6 @@
-//! How long the dispatcher waits between two calls, unless a notification or a finished lease wakes it. The wait doubles
-//! while nothing happens. This module has no clock and no I/O.
+//! How long the dispatcher waits between two calls, unless a notification or a finished lease wakes it. The database
+//! names the wait for a worker that listens. Otherwise it doubles while nothing happens.
+//! This module has no clock and no I/O.
 
 use super::{IDLE_MIN, RECONNECT_DELAY};
 use std::time::Duration;
@@ -22,6 +23,11 @@ impl Pacing {
         self.pause = IDLE_MIN;
     }
 
+    /// The database sees no reason to call for this long. The poll interval still covers a lost notification.
+    pub(super) fn wait(&mut self, wait: Duration) {
+        self.pause = wait.min(self.poll_interval).min(HEARTBEAT);
+    }
+
     /// `since_answer` is the time since the database last answered a call. It can span several waits, because a
     /// dispatcher that wants no events skips its calls until the heartbeat is due.
     pub(super) fn found_nothing(&mut self, since_answer: Duration) {
@@ -41,7 +47,8 @@ mod tests {
     const SECONDS: u64 = 100;
     const HANDLER_MS: u64 = 2;
 
-    /// The calls per second in virtual time, for a worker that has a free slot and is notified of each event.
+    /// The calls per second in virtual time, for a worker that has a free slot and is notified of each event, if the
+    /// database names no wait.
     fn calls_per_second(rate: u64, poll_interval: Duration) -> u64 {
         let mut pacing = Pacing::new(poll_interval);
         let mut calls = 0;

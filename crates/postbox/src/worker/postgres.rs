@@ -7,8 +7,8 @@
 use super::QueuedEvent;
 use super::protocol::sealed::Protocol;
 use super::protocol::{Checked, LeasedEvent, QueueDatabase, Version, leased_rows, row_methods, undecodable};
+use super::wake::Wake;
 use ::sqlx::{Error, PgPool, Postgres, Row};
-use tokio::sync::Notify;
 
 impl QueueDatabase for Postgres {}
 
@@ -78,7 +78,7 @@ impl Protocol for Postgres {
         events.into_iter().map(Dispatched::decode).collect()
     }
 
-    async fn listen(pool: &PgPool, consumer: &str, is_own_session: bool, wake: &Notify) {
+    async fn listen(pool: &PgPool, consumer: &str, is_own_session: bool, wake: &Wake) {
         super::notifications::listen(pool, consumer, is_own_session, wake).await;
     }
 }

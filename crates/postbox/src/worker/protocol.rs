@@ -95,6 +95,8 @@ pub(super) struct Status {
     pub(super) is_drained: bool,
     /// How long the worker's leases are safe without another call.
     pub(super) lease_ms: u64,
+    /// For how long a worker that listens has no reason to call, unless it is notified or a lease ends without a commit.
+    pub(super) wait_ms: Option<u64>,
     /// All of the database's present warnings, or `None` if this reply does not list them.
     pub(super) warnings: Option<Vec<Warning>>,
 }
@@ -207,8 +209,8 @@ pub(super) struct Verdict {
 
 pub(super) mod sealed {
     use super::{Checked, LeasedEvent, QueuedEvent, Version};
+    use crate::worker::wake::Wake;
     use ::sqlx::{Database, Error, Pool};
-    use tokio::sync::Notify;
 
     /// Each `schema` is quoted, and each `lease` is a literal.
     pub trait Protocol: Database {
@@ -276,7 +278,7 @@ pub(super) mod sealed {
             pool: &Pool<Self>,
             consumer: &str,
             is_own_session: bool,
-            wake: &Notify,
+            wake: &Wake,
         ) -> impl Future<Output = ()> + Send;
     }
 }

@@ -8,6 +8,7 @@ use super::held::Held;
 use super::permits::TransactionPermits;
 use super::protocol::{Lease, QueueDatabase, is_missing};
 use super::queue::Queue;
+use super::wake::Wake;
 use crate::DatabaseError;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::{Duration, Instant};
@@ -34,8 +35,7 @@ pub(super) struct Run<DB: QueueDatabase> {
     pub(super) safe_until: watch::Sender<Instant>,
     /// Each slot subscribes to this channel while it applies a lease, so it is closed exactly when all slots are idle.
     pub(super) busy: watch::Sender<()>,
-    /// Wakes the dispatcher.
-    pub(super) wake: Notify,
+    pub(super) wake: Wake,
     /// The error with which the worker ends.
     pub(super) failure: OnceLock<DatabaseError>,
     held: Mutex<Held>,
@@ -52,7 +52,7 @@ impl<DB: QueueDatabase> Run<DB> {
             permits,
             safe_until: watch::Sender::new(Instant::now()),
             busy: watch::Sender::default(),
-            wake: Notify::new(),
+            wake: Wake::default(),
             failure: OnceLock::new(),
             held: Mutex::default(),
             added: Notify::new(),
@@ -99,7 +99,7 @@ impl<DB: QueueDatabase> Run<DB> {
 
     pub(super) fn enter(&self, next: Phase) {
         self.phase.send_modify(|phase| *phase = next.max(*phase));
-        self.wake.notify_one();
+        self.wake.urgent.notify_one();
     }
 
     pub(super) async fn reaches(&self, wanted: Phase) {

@@ -45,6 +45,7 @@ pub(super) async fn work<DB: QueueDatabase>(
         };
         drop(busy);
 
+        let has_committed = has_transaction && result.is_ok();
         match result {
             // A commit has already recorded the success. Without a transaction, the dispatcher's next call reports it.
             Ok(()) if has_transaction => {}
@@ -52,7 +53,9 @@ pub(super) async fn work<DB: QueueDatabase>(
             Err(error) => Box::pin(attempt.record_failure(error)).await,
         }
         run.held().finish(&lease, Instant::now());
-        run.wake.notify_one();
+
+        let wake = if has_committed { &run.wake.committed } else { &run.wake.urgent };
+        wake.notify_one();
     }
 }
 

@@ -37,6 +37,7 @@ class Attempt:
         self._lease = lease
         self._event = lease.events[0]
         self._has_transaction = run.handlers.needs_transaction(self._event)
+        self.has_committed = False
         self._cancellation = threading.Event()
         # Whether the handler was cancelled during a statement outside its transaction, where no probe is possible.
         self._was_outside = False
@@ -53,6 +54,8 @@ class Attempt:
             async with run.lines.turn(run.stopping if self._lease.is_guarded else run.cancelling) as has_turn:
                 if has_turn and (failure := await self._apply_in_transaction(line)):
                     await self._record(line, failure)
+                else:
+                    self.has_committed = has_turn
 
     async def _apply_without_transaction(self, line: Line) -> None:
         run = self._run

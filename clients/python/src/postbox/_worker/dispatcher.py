@@ -41,6 +41,9 @@ class Dispatcher:
         self._direct_pids: deque[int] = deque(maxlen=_DIRECT_PIDS_MAX)
         # Whether leases have left `held`, and the database does not know that yet.
         self._has_dropped = False
+        # The wait that the last reply has named, or 0. While the worker listens, a commit does not end that wait.
+        self._quiet_s = 0.0
+        self._is_quiet = False
         self._checked_at = -inf
         self._expiry: asyncio.TimerHandle | None = None
         # The code and the subject of each warning in the database's previous list.
@@ -66,7 +69,7 @@ class Dispatcher:
                 self._report(error)
                 await self._wait(min(self._pause_s, OUTAGE_PAUSE_MAX_S))
             else:
-                await self._wait(self._next_call_s())
+                await self._wait(self._next_call_s(self._pause_s))
 
         if self._has_joined:
             await self._leave()
@@ -96,7 +99,8 @@ class Dispatcher:
         while self._is_idle():
             self._run.failure_log.tick(monotonic())
             with listener.between_statements():
-                await self._wait(self._next_call_s())
+                self._is_quiet = self._quiet_s > 0
+                await self._wait(self._next_call_s(self._quiet_s or self._pause_s))
             await self._dispatch(line)
 
         await line.call(listener.stop())
@@ -122,7 +126,8 @@ class Dispatcher:
     def _is_idle(self) -> bool:
         run = self._run
         is_needed = run.lines.waiting or (run.lines.turns and run.lines.turns.is_contended)
-        return self._pause_s >= _LISTEN_FROM_S and run.held.has_room and not run.is_stopping and not is_needed
+        is_worth_it = max(self._pause_s, self._quiet_s) >= _LISTEN_FROM_S
+        return is_worth_it and run.held.has_room and not run.is_stopping and not is_needed
 
     def _wanted(self) -> int:
         run = self._run
@@ -135,6 +140,7 @@ class Dispatcher:
             await line.call(run.queue.declare(line.link.wire, run.handlers.event_types()))
             self._must_declare = False
 
+        self._quiet_s = 0.0
         began_at = monotonic()
         request = self._request(began_at)
         reply = await line.call(run.queue.dispatch(line.link.wire, request))
@@ -142,6 +148,7 @@ class Dispatcher:
         self._answered_at = monotonic()
         self._has_joined = True
         self._has_dropped = False
+        self._quiet_s = 0.0 if self._until_empty else reply.wait_s
         del run.held.done[: len(request.done)]
         self._renew(began_at + reply.lease_s)
 
@@ -214,15 +221,17 @@ class Dispatcher:
             attempt.add_done_callback(run.check_task)
 
     async def _apply(self, lease: Lease) -> None:
-        await Attempt(self._run, lease).apply()
+        attempt = Attempt(self._run, lease)
+        await attempt.apply()
 
         self._run.held.finish(lease, monotonic())
         self._fill_slots()
-        self._run.woken.set()
+        if not (attempt.has_committed and self._is_quiet):
+            self._run.woken.set()
 
-    def _next_call_s(self) -> float:
+    def _next_call_s(self, pause_s: float) -> float:
         due_at = min(self._answered_at + _HEARTBEAT_S, self._run.held.next_return_at())
-        return max(min(self._pause_s, self._run.settings.poll_interval_s, due_at - monotonic()), PAUSE_MIN_S)
+        return max(min(pause_s, self._run.settings.poll_interval_s, due_at - monotonic()), PAUSE_MIN_S)
 
     async def _wait(self, seconds: float) -> None:
         woken = self._run.woken
@@ -231,6 +240,7 @@ class Dispatcher:
                 await woken.wait()
 
         self._pause_s = PAUSE_MIN_S if woken.is_set() else min(self._pause_s * 2, _HEARTBEAT_S)
+        self._is_quiet = False
         woken.clear()
 
     def _report(self, error: Exception) -> None:

@@ -44,6 +44,8 @@ class Reply:
     lost: Sequence[str] = ()
     is_drained: bool = False
     lease_s: float = 0.0
+    wait_s: float = 0.0
+    """For how long a worker that listens has no reason to call, unless it is notified or a lease ends without a commit."""
     has_more: bool = False
     """Whether the next call should follow at once."""
     warnings: list[dict[str, str]] | None = None
@@ -88,6 +90,7 @@ class Queue:
             lost=status["lost"],
             is_drained=status["is_drained"],
             lease_s=status["lease_ms"] / 1000,
+            wait_s=status.get("wait_ms", 0) / 1000,
             warnings=status.get("warnings"),
         )
 

@@ -3,5 +3,6 @@
 mod connections;
 mod costs;
 mod dumps;
+mod lone_events;
 mod plans;
 mod statistics;

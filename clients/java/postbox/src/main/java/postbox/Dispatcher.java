@@ -36,6 +36,8 @@ final class Dispatcher {
     /** Null while the database answers. */
     private Stopwatch outage;
     private boolean isDeclared;
+    /** For how long the last reply saw no reason to call without a notification. It is zero if it named no time. */
+    private Duration quiet = Duration.ZERO;
     /** The code and the subject of each warning in the database's previous list. */
     private Set<List<String>> warned = Set.of();
 
@@ -92,12 +94,14 @@ final class Dispatcher {
         Stopwatch call = Stopwatch.start();
         ReceiveQueue.Reply reply;
         try {
-            Duration listening = wanted > 0 && shouldListen(pause) && worker.pool.join(this) ? pause : Duration.ZERO;
-            reply = worker.connections.call(listening, connection -> takeOrListen(connection, wanted, listening));
+            Duration expected = quiet.isZero() ? pause : Waits.min(settings.pollInterval(), HEARTBEAT);
+            Duration listening = wanted > 0 && shouldListen(expected) && worker.pool.join(this) ? expected : Duration.ZERO;
+            reply = worker.connections.call(listening, connection -> takeOrListen(connection, wanted, listening, pause));
         } finally {
             worker.pool.leave(this);
         }
         sinceCall = call;
+        quiet = settings.endsWhenEmpty() ? Duration.ZERO : reply.quiet();
 
         List<Lease> leases = reply.leases();
         held.add(leases);
@@ -120,7 +124,8 @@ final class Dispatcher {
     }
 
     /** Takes after LISTEN, so that no event can arrive unnoticed between the two. */
-    private ReceiveQueue.Reply takeOrListen(Connection connection, int wanted, Duration listening) throws SQLException {
+    private ReceiveQueue.Reply takeOrListen(Connection connection, int wanted, Duration listening, Duration pause)
+            throws SQLException {
         if (listening.isZero() || !Notifications.isSupported(connection) || !hasOwnSession(connection)) {
             return take(connection, wanted);
         }
@@ -128,7 +133,9 @@ final class Dispatcher {
         try (Notifications notifications = new Notifications(connection)) {
             ReceiveQueue.Reply reply = take(connection, wanted);
             BooleanSupplier isWoken = () -> worker.wake.availablePermits() > 0 || worker.pool.isContended();
-            if (reply.leases().isEmpty() && notifications.await(settings.consumer(), listening, isWoken)) {
+            Duration timeout = Waits.min(listening, reply.quiet().isZero() ? pause : reply.quiet());
+
+            if (reply.leases().isEmpty() && notifications.await(settings.consumer(), timeout, isWoken)) {
                 worker.wake.release();
             }
             return reply;

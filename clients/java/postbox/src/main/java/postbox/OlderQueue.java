@@ -74,7 +74,7 @@ final class OlderQueue {
 
         List<Lease> leases = lease(connection, report, wanted);
         boolean isDrained = mayEnd && leases.isEmpty() && (isFirstVersion || isDrained(connection));
-        return new ReceiveQueue.Reply(leases, lost, isDrained, Duration.ZERO, null);
+        return new ReceiveQueue.Reply(leases, lost, isDrained, Duration.ZERO, Duration.ZERO, null);
     }
 
     LeaseFailure.Outcome fail(Connection connection, Lease lease, LeaseFailure failure) throws SQLException {

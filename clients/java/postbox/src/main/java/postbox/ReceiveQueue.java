@@ -109,8 +109,9 @@ final class ReceiveQueue {
         status.get("lost").forEach(id -> lost.add(id.textValue()));
 
         Duration term = Duration.ofMillis(status.get("lease_ms").longValue());
+        Duration quiet = Duration.ofMillis(status.path("wait_ms").longValue());
         List<Warning> warnings = status.hasNonNull("warnings") ? readWarnings(status.get("warnings")) : null;
-        return new Reply(leases, lost, status.get("is_drained").booleanValue(), term, warnings);
+        return new Reply(leases, lost, status.get("is_drained").booleanValue(), term, quiet, warnings);
     }
 
     private static List<Warning> readWarnings(JsonNode list) {
@@ -196,9 +197,11 @@ final class ReceiveQueue {
 
     /**
      * The term is the time for which the worker's leases are safe without another call. {@code warnings} has all of the
-     * database's present warnings, and is null if this reply does not list them.
+     * database's present warnings, and is null if this reply does not list them. {@code quiet} is for how long a worker
+     * that listens has no reason to call, and is zero if the database names no time.
      */
-    record Reply(List<Lease> leases, List<String> lost, boolean isDrained, Duration term, List<Warning> warnings) {}
+    record Reply(
+        List<Lease> leases, List<String> lost, boolean isDrained, Duration term, Duration quiet, List<Warning> warnings) {}
 
     /** A message from the database for the worker's log. The code and the subject identify the warning. */
     record Warning(String code, String subject, String text) {}

@@ -1,0 +1,65 @@
+//! Counts the statements that carry a lone event from its commit to its effect, in the server's log.
+
+use crate::support::site::Site;
+use postbox::worker::{HandlerError, QueuedEvent, Worker};
+use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
+use sqlx::{PgPool, Transaction};
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+
+const EVENTS: u64 = 60;
+/// Events that are further apart than the poll interval are lone.
+const GAP: Duration = Duration::from_millis(80);
+
+fn logging_site() -> Site {
+    // Writers notify only without prepared transactions.
+    let settings = [("log_statement", "all"), ("max_prepared_transactions", "0")];
+    let extra = settings.map(|(name, value)| (name.into(), value.into())).to_vec();
+
+    Site::on_own_server(Postgres::start_with(PgVersion::installed(), &PgOptions { extra, fsync: false }).unwrap())
+}
+
+/// How often the relay has polled or peeked, and how often the worker has called. Both kinds of look read `wake` once.
+fn looks_and_calls(site: &Site) -> [u64; 2] {
+    let log = std::fs::read_to_string(site.postgres().folder().join("log")).unwrap();
+    ["has_sequence_privilege(", "dispatch_leases("].map(|text| log.matches(text).count() as u64)
+}
+
+#[tokio::test]
+async fn a_lone_event_needs_one_poll_and_one_call_of_the_worker() {
+    let site = logging_site();
+    site.folder.ok(&["setup"]);
+    site.folder.ok(&["consumers", "add", "billing", "--yes"]);
+    let _relay = site.folder.leading_relay();
+
+    let (applied, mut effects) = mpsc::unbounded_channel();
+    let handler = async |_: &mut Transaction<'_, sqlx::Postgres>, _: &QueuedEvent| -> Result<(), HandlerError> {
+        applied.send(()).unwrap();
+        Ok(())
+    };
+
+    let publish = async {
+        let mut send = async |events: u64| {
+            for aggregate in 0..events {
+                site.sql(&format!("SELECT postbox.publish('order', '{aggregate}', 'order.placed', '{{}}')"));
+                effects.recv().await;
+                tokio::time::sleep(GAP).await;
+            }
+        };
+        send(3).await;
+
+        let began = Instant::now();
+        let before = looks_and_calls(&site);
+        send(EVENTS).await;
+        let after = looks_and_calls(&site);
+
+        // Timers add a few statements per second, so a slow machine raises the limit too.
+        let limit = EVENTS + 4 * (began.elapsed().as_secs() + 1);
+        let [looks, calls] = [0, 1].map(|kind| after[kind] - before[kind]);
+        assert!((EVENTS..=limit).contains(&looks), "{looks} polls for {EVENTS} events");
+        assert!((EVENTS..=limit).contains(&calls), "{calls} calls for {EVENTS} events");
+    };
+
+    let worker = Worker::new(PgPool::connect(&site.url).await.unwrap(), "billing").concurrency(4);
+    Box::pin(worker.run(publish, handler)).await.unwrap();
+}
