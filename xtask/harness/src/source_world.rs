@@ -135,6 +135,11 @@ impl Deployment {
         self.spawn(&self.binary, &["relay"], log)
     }
 
+    /// Starts a relay with a further environment variable, which is given as `NAME=VALUE`.
+    pub(crate) fn relay_with(&self, variable: &str, log: &str) -> Result<Relay> {
+        self.spawn("env".as_ref(), &[variable, &self.binary.display().to_string(), "relay"], log)
+    }
+
     /// Starts the textbook loop in place of the relay.
     pub(crate) fn textbook(&self, Textbook { program, subcommand }: &Textbook) -> Result<Relay> {
         let args = [&self.url, &self.bootstrap, &self.topic].map(String::as_str);

@@ -158,6 +158,7 @@ pub(super) const PARTS: &[Part] = &[
             Harness("mongodb", "bench mongodb --small"),
             Harness("receive", "bench receive --small"),
             Harness("workers", "bench workers --small"),
+            Harness("counted", "bench counted --small"),
             Harness("orders", "bench orders --small"),
             Harness("reconcile", "bench reconcile --small"),
             Harness("end-to-end", "bench end-to-end --small"),

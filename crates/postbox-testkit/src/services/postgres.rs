@@ -98,9 +98,17 @@ impl Postgres {
 
     /// See [`Postgres::start`].
     pub fn start_with(version: PgVersion, options: &PgOptions) -> Result<Postgres> {
+        Postgres::start_under(&[], version, options)
+    }
+
+    /// Starts the server under a program such as a profiler. `tool` has that program and its arguments.
+    ///
+    /// # Errors
+    /// As [`Postgres::start`].
+    pub fn start_under(tool: &[&str], version: PgVersion, options: &PgOptions) -> Result<Postgres> {
         let template = version.template()?;
         let port = free_port()?;
-        let mut server = Postgres::prepare(version, port, options)?;
+        let mut server = Postgres::prepare_under(tool, version, port, options)?;
 
         let mut copy = Command::new("cp");
         copy.arg("-a").arg(template.join("data")).arg(server.folder().join("data"));
@@ -199,11 +207,15 @@ impl Postgres {
     }
 
     fn prepare(version: PgVersion, port: u16, options: &PgOptions) -> Result<Supervisor> {
+        Postgres::prepare_under(&[], version, port, options)
+    }
+
+    fn prepare_under(tool: &[&str], version: PgVersion, port: u16, options: &PgOptions) -> Result<Supervisor> {
         let bin = version.programs()?;
         let folder = cache::server_folder()?;
         Supervisor::new(ServerSpec {
             name: format!("PostgreSQL {}", version.number()),
-            command: command(as_ordinary_user(), &bin, &folder, port, options),
+            command: command(&[as_ordinary_user(), tool].concat(), &bin, &folder, port, options),
             folder,
             env: Vec::new(),
         })

@@ -2,6 +2,7 @@
 //! its counts of lost, reordered and duplicated events. A scenario fails if any of those counts is not zero.
 
 mod commit_order;
+mod counted;
 mod delayed;
 mod drain;
 mod end_to_end;
@@ -56,6 +57,8 @@ pub(crate) enum Scenario {
     Workers,
     /// The README's path from an order to its invoice, compared with River: database CPU, latency and the highest rate
     Orders,
+    /// PostgreSQL's instructions for each step from `publish` to a closed lease. It needs valgrind
+    Counted,
     /// Time and memory of `postbox reconcile`, compared with the drain of the same events
     Reconcile,
     /// Search times as the outbox grows, the write cost of search indexes, and the drain rate with the dashboard open
@@ -162,6 +165,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Receive => receive::run(scale).await,
         Scenario::Workers => Box::pin(workers::run(scale)).await,
         Scenario::Orders => orders::run(scale),
+        Scenario::Counted => Box::pin(counted::run(scale)).await,
         Scenario::Reconcile => reconcile::run(scale).await,
         Scenario::Operations => operations::run(scale).await,
         Scenario::Tenants => Box::pin(tenants::run(scale)).await,

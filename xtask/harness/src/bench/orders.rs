@@ -85,17 +85,14 @@ impl Bench {
         let folder = tempfile::tempdir()?;
         let application = shell::root().join("clients/go/build/orders").display().to_string();
         let mut command = match contender {
-            "postbox" => {
-                postbox(&self.relay, folder.path(), &["run", "--migrate", "--consumer", "billing", "--", &application])
-            }
+            "postbox" => postbox(&self.relay, folder.path(), &["run", "--setup", "--", &application]),
             _ => Command::new(application),
         };
 
         // `scale` applies the command line's options, such as `--small`, to these defaults.
         let orders = if rate == 0 { self.scale.events(10_000) } else { rate * self.scale.time(TIME).as_secs().max(1) };
         command.args([contender, &rate.to_string(), &orders.to_string(), &self.scale.size.to_string()]);
-        // The README's example also turns `commit_order` on.
-        command.env("DATABASE_URL", &url).env("POSTBOX__SOURCE__COMMIT_ORDER", "true");
+        command.env("DATABASE_URL", &url);
         let cpu_us = self.server_cpu_us(command)?;
 
         let summary = self.server.execute(database, SUMMARIZE)?.concat();

@@ -17,11 +17,8 @@ func (o order) EventMeta() postbox.Meta {
 
 func startPostbox(ctx context.Context, s *shop) (publish publisher, stop func()) {
 	client := postbox.New(postboxpgx.Driver(s.pool), nil)
-	client.SetStrict(true)
 
-	worker := client.NewWorker("billing", &postbox.WorkerConfig{Concurrency: handlers})
-	worker.Declare(nil)
-	worker.SetTimeout(patience)
+	worker := client.NewConsumer("billing", &postbox.ConsumerConfig{Concurrency: handlers})
 	postbox.Handle(worker, func(ctx context.Context, tx pgx.Tx, placed order, _ *postbox.Message) error {
 		return s.bill(ctx, tx, placed)
 	})

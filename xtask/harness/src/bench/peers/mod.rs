@@ -3,6 +3,7 @@
 //!
 //! Each compared publisher is a peer. Four are postbox: `Log` reads its own outbox, `Table` polls the textbook loop's
 //! table, `Wal` reads Debezium's table from the write-ahead log, and `Messages` reads logical messages from that log.
+//! `SlowLog` is `Log` at the loop's latency, and takes part only in the measurement of latency and cost.
 
 mod backlog;
 mod chart;
@@ -139,6 +140,8 @@ impl Comparison {
     /// Every second round runs backwards, so that a drift of the machine favors no peer.
     async fn round(&mut self, part: Part, round: usize) -> Result<()> {
         let mut peers = self.scale.peer.map_or(Peer::ALL.to_vec(), |peer| vec![peer]);
+        peers.retain(|peer| part == Part::Latency || *peer != Peer::SlowLog);
+
         let is_backwards = round % 2 == 1;
         if is_backwards {
             peers.reverse();
@@ -197,7 +200,7 @@ impl Comparison {
         let successors: &[Successor] = match peer {
             Peer::Log | Peer::Wal => &[Successor::Restart, Successor::Standby],
             Peer::Debezium | Peer::Textbook => &[Successor::Restart],
-            Peer::Table | Peer::Messages => &[],
+            Peer::SlowLog | Peer::Table | Peer::Messages => &[],
         };
         for &successor in successors {
             let killed = kill::measure(&mut self.publishers, peer, successor, self.scale, &mut self.random).await?;

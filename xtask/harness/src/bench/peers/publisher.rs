@@ -27,6 +27,8 @@ const PUBLISHED_ROWS: &str =
 pub(in crate::bench) enum Peer {
     /// postbox on its own outbox.
     Log,
+    /// The same with the textbook loop's latency: `poll_interval` is 500 ms.
+    SlowLog,
     /// postbox on Debezium's table.
     Wal,
     Debezium,
@@ -38,13 +40,14 @@ pub(in crate::bench) enum Peer {
 }
 
 impl Peer {
-    pub(super) const ALL: [Peer; 6] =
-        [Peer::Log, Peer::Wal, Peer::Debezium, Peer::Textbook, Peer::Table, Peer::Messages];
+    pub(super) const ALL: [Peer; 7] =
+        [Peer::Log, Peer::SlowLog, Peer::Wal, Peer::Debezium, Peer::Textbook, Peer::Table, Peer::Messages];
 
     /// The field with this peer's results.
     pub(super) fn key(self) -> &'static str {
         match self {
             Peer::Log => "log",
+            Peer::SlowLog => "slow_log",
             Peer::Wal => "wal",
             Peer::Debezium => "debezium",
             Peer::Textbook => "textbook",
@@ -56,6 +59,7 @@ impl Peer {
     pub(super) fn title(self) -> &'static str {
         match self {
             Peer::Log => "postbox",
+            Peer::SlowLog => "postbox, 500 ms",
             Peer::Wal => "postbox, WAL source",
             Peer::Debezium => "Debezium",
             Peer::Textbook => "Textbook loop",
@@ -70,7 +74,7 @@ impl Peer {
 
     fn source(self) -> Source {
         match self {
-            Peer::Log => Source::LOG,
+            Peer::Log | Peer::SlowLog => Source::LOG,
             Peer::Wal | Peer::Debezium => Source::WAL,
             Peer::Textbook | Peer::Table => Source::TABLE,
             Peer::Messages => Source::WAL_MESSAGES,
@@ -87,7 +91,7 @@ impl Peer {
         let columns = "aggregate_type, aggregate_id, event_type";
 
         match self {
-            Peer::Log => insert("postbox.outbox", columns, "json"),
+            Peer::Log | Peer::SlowLog => insert("postbox.outbox", columns, "json"),
             Peer::Wal | Peer::Debezium => insert("app.outbox_events", "aggregatetype, aggregateid, type", "jsonb"),
             Peer::Textbook | Peer::Table => insert("app.outbox_events", columns, "jsonb"),
             Peer::Messages => format!(
@@ -135,6 +139,7 @@ impl Publishers {
     pub(super) fn start(&self, peer: Peer, deployment: &Deployment, topic: &str) -> Result<Relay> {
         match peer {
             Peer::Log | Peer::Wal | Peer::Table | Peer::Messages => deployment.relay("relay"),
+            Peer::SlowLog => deployment.relay_with("POSTBOX__SOURCE__POLL_INTERVAL=500ms", "relay"),
             Peer::Debezium => start_debezium(deployment, topic),
             Peer::Textbook => deployment.textbook(&self.textbook),
         }
