@@ -72,10 +72,11 @@ impl Recipe {
 
         self.terminal.sql("CREATE TABLE race AS SELECT 0 AS version; GRANT ALL ON race TO PUBLIC");
         self.terminal.write("overtaking.sql", &format!("{overtaking}\n{update}\n"));
-        self.terminal
-            .write("overtaken.sql", &format!("{overtaken}\n\\! psql \"$DATABASE_URL\" -f overtaking.sql\n{update}\n"));
-        self.terminal
-            .run(&format!("{}\npsql \"$DATABASE_URL\" -v ON_ERROR_STOP=1 -f overtaken.sql", self.environment()));
+
+        // A recipe's own variable may have its framework's form of the URL.
+        let psql = format!("psql '{}' -v ON_ERROR_STOP=1 -f", self.terminal.url);
+        self.terminal.write("overtaken.sql", &format!("{overtaken}\n\\! {psql} overtaking.sql\n{update}\n"));
+        self.terminal.run(&format!("{psql} overtaken.sql"));
     }
 }
 
