@@ -236,6 +236,14 @@ async fn publish(source: &LogSource<PostgresLog>, n: usize) -> Vec<(String, i64)
     events
 }
 
+/// Makes delayed events due. A relay reads `available_at` again before it sends one.
+fn advance_timers(selection: &str) -> String {
+    format!(
+        "UPDATE postbox.outbox SET available_at = now() WHERE {selection};
+         UPDATE postbox.held SET due_at = now() WHERE stream = 'main' AND {selection}"
+    )
+}
+
 async fn many_delayed_events_keep_polls_cheap_full_tier(version: PgVersion) {
     const DELAYED: i64 = 100_000;
     const DUE: usize = 10_000;
@@ -265,8 +273,7 @@ async fn many_delayed_events_keep_polls_cheap_full_tier(version: PgVersion) {
     for n in 0..100 {
         if n % 10 == 0 {
             // One delayed event becomes due, as after an admin operation.
-            db.sql(&format!("UPDATE postbox.held SET due_at = now() WHERE stream = 'main' AND id = {DELAYED} - {n}"))
-                .await;
+            db.sql(&advance_timers(&format!("id = {DELAYED} - {n}"))).await;
             db.sql("UPDATE postbox.lease SET acts = acts + 1").await;
             source.renew().await.unwrap();
             publish(&source, 1).await;
@@ -288,7 +295,7 @@ async fn many_delayed_events_keep_polls_cheap_full_tier(version: PgVersion) {
     let plan = plan.iter().map(|row| row.get(0)).collect::<Vec<String>>().join("\n");
     assert!(plan.contains("Index Only Scan using held_due"), "status reads every delayed row: {plan}");
 
-    db.sql(&format!("UPDATE postbox.held SET due_at = now() WHERE id <= {DUE}")).await;
+    db.sql(&advance_timers(&format!("id <= {DUE}"))).await;
     let source = start_relay().await;
     let events = publish(&source, DUE).await;
     assert_eq!(events.len(), DUE, "no event is sent before it is due");
