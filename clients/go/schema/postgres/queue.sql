@@ -4043,6 +4043,7 @@ EXECUTE $step$
 -- A worker gets only the types that it has declared. An event without a handler waits, steps aside and returns, and
 -- only set_consumer() removes a type. The reply to a heartbeat has the consumer's warnings, also about the first
 -- mistakes. Workers go on after pg_upgrade, and keep waiting in a copy whose transaction counter has caught up.
+-- Leases are taken and closed as sets, and the reply says when the worker must call again.
 
 -- Workers read this table before they write to any other, so it is locked first.
 ALTER TABLE "postbox".queue_worker
@@ -4817,6 +4818,7 @@ SET enable_seqscan = off
 SET enable_bitmapscan = off
 SET enable_sort = off
 SET jit = off
+SET plan_cache_mode = force_generic_plan
 AS $body$
 #variable_conflict use_variable
 DECLARE
@@ -4999,6 +5001,11 @@ BEGIN
   -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
   due_from := least(due_from, now() - interval '250 ms');
 
+  -- A copy of the database gives out no events.
+  IF "postbox".queue_is_copy() THEN
+    due_from := 'infinity';
+  END IF;
+
   INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from)
   VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from)
   ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
@@ -5076,7 +5083,7 @@ BEGIN
 
   OPEN due;
   FETCH due INTO this;
-  IF NOT FOUND OR "postbox".queue_is_copy() THEN
+  IF NOT FOUND THEN
     CLOSE due;
     RETURN events;
   END IF;
@@ -5444,10 +5451,17 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   lease     "postbox".queue_lease;
-  applied   uuid[];
-  lanes     uuid[] := '{}';
-  failures  integer := 0;
-  unhandled "postbox".queue_lease[] := '{}';
+  lanes     uuid[];
+  failures  integer;
+  unhandled "postbox".queue_lease[];
+
+  -- One element for each run of events that was applied.
+  runs       integer := 0;
+  run_leases uuid[];
+  run_times  timestamptz[];
+  run_lanes  uuid[];
+  run_firsts bigint[];
+  run_lasts  bigint[];
 BEGIN
   IF cardinality(leases) = 0 THEN
     RETURN;
@@ -5459,30 +5473,41 @@ BEGIN
     RETURNING s.*
   LOOP
     lanes := lanes || lease.lanes;
-    IF lease.state <> 'done' THEN
+
+    IF lease.state = 'done' THEN
+      FOR run IN 1..cardinality(lease.lanes) LOOP
+        runs := runs + 1;
+        run_leases[runs] := lease.id;
+        run_times[runs] := lease.ended_at;
+        run_lanes[runs] := lease.lanes[run];
+        run_firsts[runs] := lease.firsts[run];
+        run_lasts[runs] := lease.lasts[run];
+      END LOOP;
+    ELSE
       CASE "postbox".queue_record(lease)
-        WHEN 'failure' THEN failures := failures + 1;
+        WHEN 'failure' THEN failures := coalesce(failures, 0) + 1;
         WHEN 'unhandled' THEN unhandled := unhandled || lease;
         ELSE NULL;
       END CASE;
-      CONTINUE;
     END IF;
-
-    applied := '{}';
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      WITH gone AS (
-        DELETE FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.lane = lease.lanes[run]
-          AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-          AND e.state IN ('new', 'suspect')
-        RETURNING e.event_id)
-      SELECT applied || array_agg(g.event_id) INTO applied
-      FROM gone g;
-    END LOOP;
-
-    INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
-    VALUES (consumer, lease.ended_at, lease.id, applied);
   END LOOP;
+
+  IF runs > 0 THEN
+    WITH gone AS (
+      DELETE FROM "postbox".queue e
+      USING generate_series(1, runs) n
+      WHERE e.ctid = ANY (ARRAY(
+        SELECT f.ctid
+        FROM "postbox".queue f
+        WHERE f.consumer = consumer AND f.lane = run_lanes[n] AND f.id BETWEEN run_firsts[n] AND run_lasts[n]
+          AND f.state IN ('new', 'suspect')
+        ORDER BY f.id))
+      RETURNING n, e.event_id)
+    INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
+    SELECT consumer, run_times[g.n], run_leases[g.n], array_agg(g.event_id)
+    FROM gone g
+    GROUP BY 2, 3;
+  END IF;
 
   -- The lanes are locked in sorted order, to avoid deadlocks.
   IF cardinality(lanes) > 1 THEN
@@ -5494,9 +5519,290 @@ BEGIN
     PERFORM "postbox".queue_count(consumer, failures, 0);
   END IF;
 
-  FOREACH lease IN ARRAY unhandled LOOP
-    PERFORM "postbox".queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
-  END LOOP;
+  IF unhandled IS NOT NULL THEN
+    FOREACH lease IN ARRAY unhandled LOOP
+      PERFORM "postbox".queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
+    END LOOP;
+  END IF;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_wait(consumer text, held text, due_from timestamptz)
+RETURNS integer
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  next_at timestamptz;
+BEGIN
+  -- A lease that is no longer open may have ended after this call has closed the others.
+  IF held <> '{}' THEN
+    PERFORM
+    FROM json_object_keys(held::json) h (id)
+    WHERE (
+      SELECT cardinality(s.lanes) = 1 AND (
+        SELECT e.id
+        FROM "postbox".queue e
+        WHERE e.consumer = consumer AND e.lane = s.lanes[1] AND e.id > s.lasts[1]
+        ORDER BY e.id
+        LIMIT 1) IS NULL
+      FROM "postbox".queue_lease s
+      WHERE s.id = h.id::uuid AND s.state = 'open') IS NOT TRUE
+    LIMIT 1;
+
+    IF FOUND THEN
+      RETURN NULL;
+    END IF;
+  END IF;
+
+  SELECT l.due_at INTO next_at
+  FROM "postbox".queue_lane l
+  WHERE l.consumer = consumer AND l.due_at BETWEEN due_from AND now() + interval '1 s'
+  ORDER BY l.due_at
+  LIMIT 1;
+
+  IF NOT FOUND THEN
+    RETURN 1000;
+  END IF;
+  RETURN CASE WHEN next_at > now() THEN ceil(date_part('epoch', next_at - now()) * 1000) END;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_serve(
+  consumer        text,
+  worker          uuid,
+  name            text,
+  concurrency     integer,
+  held            text,
+  max             integer,
+  batch           integer,
+  is_strict       boolean,
+  needs_heartbeat boolean,
+  OUT events      text,
+  OUT lease_ms    bigint,
+  OUT wait_ms     integer,
+  OUT seen_at     timestamptz,
+  OUT is_revised  boolean
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+SET lock_timeout = '5s'
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  stored   record;
+  policy   "postbox".queue_consumer;
+  due_from timestamptz;
+  ended    tid[];
+  heads    record;
+  leased   text[];
+BEGIN
+  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.event_types::jsonb AS types,
+    EXISTS (SELECT FROM "postbox".queue_unhandled u WHERE u.consumer = consumer) AS has_unhandled
+  INTO stored
+  FROM "postbox".queue_consumer c
+  LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  IF needs_heartbeat AND stored.seen_at IS NULL THEN
+    RETURN;
+  END IF;
+
+  policy := stored.policy;
+  policy.refuses_commit := policy.refuses_commit OR is_strict;
+  lease_ms := policy.lease_ms;
+  seen_at := stored.seen_at;
+  is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
+
+  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
+  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
+    due_from := stored.due_from;
+    ended := ARRAY(
+      SELECT s.ctid
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
+      ORDER BY s.ended_at
+      FOR UPDATE SKIP LOCKED);
+
+    IF ended <> '{}' THEN
+      PERFORM "postbox".queue_close(consumer, ended);
+    END IF;
+  ELSE
+    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
+    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
+  END IF;
+
+  IF max > 0 AND NOT policy.is_paused THEN
+    IF batch = 1 AND (policy.event_types IS NULL OR stored.revision = policy.revision AND NOT stored.has_unhandled) THEN
+      heads := "postbox".queue_lease_heads(
+        policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
+      leased := heads.events;
+
+      IF cardinality(leased) < max AND NOT heads.has_more THEN
+        wait_ms := "postbox".queue_wait(consumer, held, due_from);
+      END IF;
+    END IF;
+
+    IF leased IS NULL THEN
+      leased := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
+
+      IF leased = '{}' THEN
+        wait_ms := "postbox".queue_wait(consumer, held, due_from);
+      END IF;
+    END IF;
+  END IF;
+
+  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
+  IF random() * 500 < coalesce(cardinality(leased), 0) + 1 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  events := concat('[', array_to_string(leased, ','), ']');
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_dispatch(
+  consumer    text,
+  worker      uuid,
+  name        text,
+  concurrency integer,
+  held        text,
+  max         integer,
+  batch       integer
+)
+RETURNS text
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  RETURN ("postbox".queue_serve(consumer, worker, name, concurrency, held, max, batch, false, false)).events;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_lease_heads(
+  policy       "postbox".queue_consumer,
+  worker       uuid,
+  types        jsonb,
+  max          integer,
+  due_from     timestamptz,
+  OUT events   text[],
+  OUT has_more boolean
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  addresses tid[];
+  lanes     uuid[];
+  heads     bigint[];
+  leases    uuid[];
+  ordinary  bigint;
+BEGIN
+  SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
+  INTO addresses, lanes, heads, leases
+  FROM (
+    SELECT l.ctid, l.lane, l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+    ORDER BY l.due_at
+    LIMIT max
+    FOR NO KEY UPDATE SKIP LOCKED) due;
+
+  IF addresses IS NULL THEN
+    events := '{}';
+    has_more := false;
+    RETURN;
+  END IF;
+
+  -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
+  SELECT count(*), bool_or(e.has_next), array_agg(e.object)
+  INTO ordinary, has_more, events
+  FROM generate_series(1, cardinality(lanes)) n
+  CROSS JOIN LATERAL (
+    SELECT
+      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
+        AS object,
+      (SELECT true
+       FROM "postbox".queue later
+       WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
+       ORDER BY later.id
+       LIMIT 1) IS TRUE AS has_next
+    FROM "postbox".queue e,
+      LATERAL (
+        SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
+          e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
+          policy.refuses_commit AS refuses_commit) fields
+    WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
+      AND e.state IN ('new', 'suspect')
+      AND e.last_outcome IS DISTINCT FROM 'abandoned'
+      AND (types @> to_jsonb(e.event_type)) IS NOT FALSE
+      AND coalesce(octet_length(e.payload), 0) <= 16777216 / cardinality(lanes)
+    ORDER BY e.id
+    LIMIT 1) e;
+
+  IF ordinary < cardinality(lanes) THEN
+    events := NULL;
+    RETURN;
+  END IF;
+
+  INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, expires_at)
+  SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker, policy.refuses_commit,
+    clock_timestamp() + policy.lease_ms * interval '1 ms'
+  FROM generate_series(1, cardinality(lanes)) n;
+
+  UPDATE "postbox".queue_lane l
+  SET due_at = NULL
+  WHERE l.ctid = ANY (addresses);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  addresses tid[];
+  removed   integer;
+BEGIN
+  -- The locks wait for a receiver that is adding to a lane, and the next statement has a new snapshot that shows those
+  -- events. That needs READ COMMITTED. The lanes are locked in the order of the array.
+  SELECT array_agg((
+    SELECT l.ctid
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = this
+    FOR UPDATE))
+  INTO addresses
+  FROM unnest(lanes) this;
+
+  DELETE FROM "postbox".queue_lane l
+  WHERE l.ctid = ANY (addresses)
+    AND (
+      SELECT e.id
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1) IS NULL;
+  GET DIAGNOSTICS removed = ROW_COUNT;
+
+  IF removed < cardinality(lanes) THEN
+    UPDATE "postbox".queue_lane l
+    SET (head, due_at) = (
+      SELECT e.id, CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1)
+    WHERE l.ctid = ANY (addresses);
+  END IF;
 END $body$;
 
 CREATE OR REPLACE PROCEDURE "postbox".dispatch_leases(
@@ -5520,10 +5826,11 @@ DECLARE
   is_lost  boolean;
   lost     text[] := '{}';
   drained  boolean;
-  lease_ms bigint;
-  seen_at  timestamptz;
-  revised  boolean;
+  served   record;
   warnings json;
+
+  -- A worker that ends when the queue is empty would never have run for five minutes.
+  skips_downtime boolean := NOT given @> '{"until_empty": true}';
 BEGIN
   IF given #> '{with_transaction,0}' IS NOT NULL THEN
     FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
@@ -5538,31 +5845,27 @@ BEGIN
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   END IF;
 
-  -- A change to the declarations can make events return in this call, and its reply must say so.
-  SELECT c.lease_ms, w.seen_at, w.id IS NULL OR w.revision <> c.revision INTO lease_ms, seen_at, revised
-  FROM "postbox".queue_consumer c
-  LEFT JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker::uuid
-  WHERE c.consumer = consumer;
+  LOOP
+    -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
+    IF given #> '{done,0}' IS NOT NULL THEN
+      PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
+    ELSE
+      SET LOCAL synchronous_commit = off;
+    END IF;
 
-  -- A worker that ends when the queue is empty would never have run for five minutes.
-  IF seen_at IS NULL AND given -> 'until_empty' IS DISTINCT FROM 'true' THEN
+    served := "postbox".queue_serve(
+      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
+    events := served.events;
+    EXIT WHEN events IS NOT NULL;
+
+    -- This is the worker's first call.
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     PERFORM "postbox".queue_skip_downtime(consumer);
     COMMIT;
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  END IF;
-
-  -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
-  IF given #> '{done,0}' IS NOT NULL THEN
-    PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
-  ELSE
-    SET LOCAL synchronous_commit = off;
-  END IF;
-
-  IF given -> 'strict' = 'true' THEN
-    SET LOCAL postbox.strict = 'on';
-  END IF;
-
-  events := "postbox".queue_dispatch(consumer, worker::uuid, name, concurrency, held, max, batch);
+    skips_downtime := false;
+  END LOOP;
 
   IF given #> '{without_transaction,0}' IS NOT NULL THEN
     SET LOCAL enable_seqscan = off;
@@ -5585,17 +5888,19 @@ BEGIN
       WHERE w.consumer = consumer AND w.id = worker::uuid);
   END IF;
 
-  IF revised OR now() - seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > seen_at THEN
+  -- A change to the declarations can make events return in this call, and its reply must say so.
+  IF served.is_revised OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at THEN
     SELECT coalesce(json_agg(w), '[]') INTO warnings
     FROM "postbox".queue_warnings(consumer, worker::uuid) w;
   END IF;
 
   -- The stored heartbeat can be 900 ms older than this call.
-  status := json_strip_nulls(json_build_object(
-    'lost', lost,
-    'is_drained', drained IS TRUE,
-    'lease_ms', greatest(lease_ms, 3000) - 900,
-    'warnings', warnings));
+  status := concat(
+    '{"lost":', array_to_json(lost),
+    ',"is_drained":', (drained IS TRUE)::text,
+    ',"lease_ms":', greatest(served.lease_ms, 3000) - 900,
+    ',"wait_ms":' || served.wait_ms::text,
+    ',"warnings":' || warnings::text, '}');
   COMMIT;
 END $body$;
 
@@ -5792,7 +6097,7 @@ BEGIN
           'queue_parse_options', 'queue_prepare_worker', 'queue_wants_all', 'queue_types_of', 'set_consumer',
           'queue_lock_counter', 'queue_note_unhandled', 'queue_skip_downtime', 'queue_pass_over', 'queue_returning',
           'queue_return_lane', 'queue_return', 'queue_find_aside', 'queue_quote', 'queue_warnings', 'queue_first_declared',
-          'queue_had_applied', 'queue_has_joined_late', 'queue_mistakes')
+          'queue_had_applied', 'queue_has_joined_late', 'queue_mistakes', 'queue_serve', 'queue_wait', 'queue_lease_heads')
         AND p.proacl IS NOT NULL
     LOOP
       EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, granted.role);
@@ -5801,7 +6106,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '468f0f51207dd4fd', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '47b9bf483b761582', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

@@ -1452,19 +1452,22 @@ BEGIN
   END LOOP;
 
   IF runs > 0 THEN
-    WITH gone AS (
+    -- The ORDER BY keeps the subquery apart, so each run is one range of the index, whatever the statistics say.
+    WITH applied AS (
+      SELECT n, e.ctid, e.event_id
+      FROM generate_series(1, runs) n
+      CROSS JOIN LATERAL (
+        SELECT e.ctid, e.event_id
+        FROM {schema}.queue e
+        WHERE e.consumer = consumer AND e.lane = run_lanes[n] AND e.id BETWEEN run_firsts[n] AND run_lasts[n]
+          AND e.state IN ('new', 'suspect')
+        ORDER BY e.id) e),
+    gone AS (
       DELETE FROM {schema}.queue e
-      USING generate_series(1, runs) n
-      WHERE e.ctid = ANY (ARRAY(
-        SELECT f.ctid
-        FROM {schema}.queue f
-        WHERE f.consumer = consumer AND f.lane = run_lanes[n] AND f.id BETWEEN run_firsts[n] AND run_lasts[n]
-          AND f.state IN ('new', 'suspect')
-        ORDER BY f.id))
-      RETURNING n, e.event_id)
+      WHERE e.ctid = ANY (ARRAY(SELECT a.ctid FROM applied a)))
     INSERT INTO {schema}.queue_applied (consumer, applied_at, lease, event_ids)
-    SELECT consumer, run_times[g.n], run_leases[g.n], array_agg(g.event_id)
-    FROM gone g
+    SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
+    FROM applied a
     GROUP BY 2, 3;
   END IF;
 
