@@ -9,7 +9,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode};
 use rdkafka::message::{Headers, Message};
 use rdkafka::{Offset, TopicPartitionList};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Several partitions show that each aggregate stays in one.
 const PARTITIONS: i32 = 3;
@@ -78,18 +78,24 @@ impl Scratch for ScratchTopic {
     }
 }
 
+/// A broker learns of a new topic a moment after the controller has created it, so this waits for the topic.
 fn assign(consumer: &BaseConsumer, topic: &str) -> KafkaResult<()> {
-    let metadata = consumer.fetch_metadata(Some(topic), TIMEOUT)?;
-    let mut partitions = TopicPartitionList::new();
-    for partition in metadata.topics().iter().flat_map(|topic| topic.partitions()) {
-        partitions.add_partition_offset(topic, partition.id(), Offset::Beginning)?;
-    }
+    let deadline = Instant::now() + TIMEOUT;
 
-    // Fetching metadata also succeeds for a missing topic. An empty assignment would read nothing forever.
-    if partitions.count() == 0 {
-        return Err(KafkaError::MetadataFetch(RDKafkaErrorCode::UnknownTopicOrPartition));
+    while Instant::now() < deadline {
+        let metadata = consumer.fetch_metadata(Some(topic), TIMEOUT)?;
+        let mut partitions = TopicPartitionList::new();
+        for partition in metadata.topics().iter().flat_map(|topic| topic.partitions()) {
+            partitions.add_partition_offset(topic, partition.id(), Offset::Beginning)?;
+        }
+
+        // Fetching metadata also succeeds for a missing topic. An empty assignment would read nothing forever.
+        if partitions.count() > 0 {
+            return consumer.assign(&partitions);
+        }
+        std::thread::sleep(POLL_TIMEOUT);
     }
-    consumer.assign(&partitions)
+    Err(KafkaError::MetadataFetch(RDKafkaErrorCode::UnknownTopicOrPartition))
 }
 
 fn poll(consumer: &BaseConsumer) -> Result<Vec<ReadBack>, String> {
