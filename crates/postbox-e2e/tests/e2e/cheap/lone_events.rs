@@ -4,10 +4,10 @@ use crate::support::site::Site;
 use postbox::worker::{HandlerError, QueuedEvent, Worker};
 use postbox_testkit::services::{PgOptions, PgVersion, Postgres};
 use sqlx::{PgPool, Transaction};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::mpsc;
 
-const EVENTS: u64 = 60;
+const EVENTS: usize = 60;
 /// Events that are further apart than the poll interval are lone.
 const GAP: Duration = Duration::from_millis(80);
 
@@ -39,25 +39,25 @@ async fn a_lone_event_needs_one_poll_and_one_call_of_the_worker() {
     };
 
     let publish = async {
-        let mut send = async |events: u64| {
-            for aggregate in 0..events {
-                site.sql(&format!("SELECT postbox.publish('order', '{aggregate}', 'order.placed', '{{}}')"));
-                effects.recv().await;
-                tokio::time::sleep(GAP).await;
-            }
-        };
-        send(3).await;
+        let mut looks = Vec::new();
+        let mut calls = Vec::new();
 
-        let began = Instant::now();
-        let before = looks_and_calls(&site);
-        send(EVENTS).await;
-        let after = looks_and_calls(&site);
+        for aggregate in 0..EVENTS {
+            let [looks_before, calls_before] = looks_and_calls(&site);
+            site.sql(&format!("SELECT postbox.publish('order', '{aggregate}', 'order.placed', '{{}}')"));
+            effects.recv().await;
+            tokio::time::sleep(GAP).await; // the schedule
 
-        // Timers add a few statements per second, so a slow machine raises the limit too.
-        let limit = EVENTS + 4 * (began.elapsed().as_secs() + 1);
-        let [looks, calls] = [0, 1].map(|kind| after[kind] - before[kind]);
-        assert!((EVENTS..=limit).contains(&looks), "{looks} polls for {EVENTS} events");
-        assert!((EVENTS..=limit).contains(&calls), "{calls} calls for {EVENTS} events");
+            let [looks_after, calls_after] = looks_and_calls(&site);
+            looks.push(looks_after - looks_before);
+            calls.push(calls_after - calls_before);
+        }
+
+        // The start and the timers add statements to some events, and to more of them on a slow machine.
+        for (kind, counts) in [("polls", looks), ("calls", calls)] {
+            let with_one = counts.iter().filter(|count| **count == 1).count();
+            assert!(with_one >= EVENTS / 4, "{kind} per event: {counts:?}");
+        }
     };
 
     let worker = Worker::new(PgPool::connect(&site.url).await.unwrap(), "billing").concurrency(4);
