@@ -181,6 +181,35 @@ fn a_live_workers_lease_is_not_locked_by_others() {
     assert_eq!(site.sql("SELECT xmax FROM postbox.queue_lease"), [["0"]]);
 }
 
+#[test]
+fn an_applied_event_is_removed_even_if_its_row_is_being_updated() {
+    let site = QueueSite::direct(Server::Postgres, "lease = '1h'");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    let lease = site.dispatch("worker", &json!({}), 1).remove(0);
+    site.sql(&format!("BEGIN; SELECT postbox.begin_lease('{lease}'); SELECT postbox.finish_lease('{lease}'); COMMIT"));
+
+    // An operator corrects all queued events, and commits once the worker's call waits for that.
+    let correct = "DO $$ BEGIN
+          UPDATE postbox.queue SET topic = 'corrected';
+          PERFORM pg_advisory_xact_lock(1);
+          WHILE NOT EXISTS (SELECT FROM pg_locks WHERE NOT granted AND transactionid = pg_current_xact_id()::xid) LOOP
+            PERFORM pg_sleep(0.01);
+          END LOOP;
+        END $$";
+    let has_updated = "SELECT count(*)
+        FROM pg_locks l
+        JOIN pg_database d ON d.oid = l.database
+        WHERE d.datname = current_database() AND l.locktype = 'advisory' AND l.classid = 0 AND l.objid = 1";
+
+    let leases = std::thread::scope(|scope| {
+        scope.spawn(|| site.sql(correct));
+        site.wait_for_sql(has_updated, "1");
+        site.dispatch("worker", &json!({}), 1)
+    });
+    assert_eq!((leases.len(), site.number("SELECT count(*) FROM postbox.queue")), (0, 0));
+}
+
 /// Statements cannot see dead index entries, so this counts the entries that the server has read.
 #[test]
 fn only_heartbeats_read_the_dead_rows_of_an_open_transaction() {

@@ -195,8 +195,8 @@ BEGIN
   RETURN NULL;
 END $body$;
 
-CREATE TRIGGER guard_update
-AFTER UPDATE OF aggregate_type, event_type, payload, payload_binary, headers, destination, created_at ON {schema}.outbox
+-- With a list of columns, PostgreSQL would refuse to change their types.
+CREATE TRIGGER guard_update AFTER UPDATE ON {schema}.outbox
 FOR EACH ROW
 EXECUTE FUNCTION {schema}.guard_update();
 

@@ -48,7 +48,7 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  given    jsonb := report;
+  given    jsonb := coalesce(report, '{}');
   lease    text;
   is_lost  boolean;
   lost     text[] := '{}';

@@ -145,6 +145,18 @@ BEGIN
 END
 $body$, '$bin', bin::text), '$schema', $name${schema}$name$);
 
+-- guard() runs as its owner, who must be able to call the new function even if another role migrates.
+DO $body$
+DECLARE
+  guard_owner regrole := (
+    SELECT proowner
+    FROM pg_catalog.pg_proc
+    WHERE oid = $name${schema}.guard()$name$::regprocedure);
+BEGIN
+  EXECUTE format('ALTER FUNCTION %s.require_valid OWNER TO %s', $name${schema}$name$, guard_owner);
+  EXECUTE format('ALTER FUNCTION %s.guard_update OWNER TO %s', $name${schema}$name$, guard_owner);
+END $body$;
+
 -- Each partition's function keeps its owner and its trigger.
 DO $body$
 DECLARE
@@ -249,8 +261,7 @@ BEGIN
   PERFORM {schema}.install_guard();
 END $body$;
 
-CREATE TRIGGER guard_update
-AFTER UPDATE OF aggregate_type, event_type, payload, payload_binary, headers, destination, created_at ON {schema}.outbox
+CREATE TRIGGER guard_update AFTER UPDATE ON {schema}.outbox
 FOR EACH ROW
 EXECUTE FUNCTION {schema}.guard_update();
 

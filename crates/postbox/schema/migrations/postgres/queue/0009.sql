@@ -1413,6 +1413,7 @@ DECLARE
   lanes     uuid[];
   failures  integer;
   unhandled {schema}.queue_lease[];
+  addresses tid[];
 
   -- One element for each run of events that was applied.
   runs       integer := 0;
@@ -1453,6 +1454,7 @@ BEGIN
 
   IF runs > 0 THEN
     -- The ORDER BY keeps the subquery apart, so each run is one range of the index, whatever the statistics say.
+    -- The lock follows a concurrent update. Only a later statement sees the row at its new address.
     WITH applied AS (
       SELECT n, e.ctid, e.event_id
       FROM generate_series(1, runs) n
@@ -1461,14 +1463,18 @@ BEGIN
         FROM {schema}.queue e
         WHERE e.consumer = consumer AND e.lane = run_lanes[n] AND e.id BETWEEN run_firsts[n] AND run_lasts[n]
           AND e.state IN ('new', 'suspect')
-        ORDER BY e.id) e),
-    gone AS (
-      DELETE FROM {schema}.queue e
-      WHERE e.ctid = ANY (ARRAY(SELECT a.ctid FROM applied a)))
-    INSERT INTO {schema}.queue_applied (consumer, applied_at, lease, event_ids)
-    SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
-    FROM applied a
-    GROUP BY 2, 3;
+        ORDER BY e.id
+        FOR UPDATE) e),
+    recorded AS (
+      INSERT INTO {schema}.queue_applied (consumer, applied_at, lease, event_ids)
+      SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
+      FROM applied a
+      GROUP BY 2, 3)
+    SELECT array_agg(a.ctid) INTO addresses
+    FROM applied a;
+
+    DELETE FROM {schema}.queue e
+    WHERE e.ctid = ANY (addresses);
   END IF;
 
   -- The lanes are locked in sorted order, to avoid deadlocks.
@@ -1783,7 +1789,7 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  given    jsonb := report;
+  given    jsonb := coalesce(report, '{}');
   lease    text;
   is_lost  boolean;
   lost     text[] := '{}';
