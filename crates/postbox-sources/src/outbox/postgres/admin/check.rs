@@ -130,6 +130,7 @@ fn missing_features(version: i32) -> String {
         (5, "early takeover"),
         (6, "comparing the relays' destinations"),
         (7, "the setting commit_order"),
+        (8, "cheaper writes"),
     ];
 
     let missing = features.into_iter().filter(|(added_in, _)| version < *added_in);

@@ -59,7 +59,7 @@ pub(super) async fn due_times(pool: &Pool, events: &[Uuid]) -> Result<DueTimes, 
     let schema = quote(&pool.schema);
     let due_at = rfc3339("available_at");
     let read_times = format!(
-        "SELECT event_id::text, coalesce({due_at}, available_at::text)
+        "SELECT event_id::text, {due_at}
          FROM {schema}.outbox
          WHERE event_id = ANY ($1::text[]::uuid[]) AND available_at IS NOT NULL
          ORDER BY id"

@@ -209,5 +209,6 @@ impl AdminSession {
 
 /// SQL that formats a `timestamptz` column in RFC 3339 format.
 pub(super) fn rfc3339(column: &str) -> String {
-    format!("to_char({column} AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')")
+    // `to_char` returns null for an infinite time.
+    format!("coalesce(to_char({column} AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"'), {column}::text)")
 }

@@ -92,6 +92,8 @@ BEGIN
   IF violated IS NOT NULL THEN
     RAISE check_violation USING
       MESSAGE = format('new row for relation "%s" violates check constraint "%s"', partition, violated),
+      HINT = 'The aggregate type, the event type and the destination must not be empty, headers must be a JSON object, '
+        'created_at must be finite, and only one of payload and payload_binary may be set.',
       CONSTRAINT = violated, SCHEMA = schema_name, TABLE = partition;
   END IF;
 END $body$;
