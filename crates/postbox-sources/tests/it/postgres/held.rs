@@ -3,7 +3,7 @@
 //! Memory and traffic must depend on the claim's byte limit. Index reads must depend on the number of claimed events,
 //! not on the number of held rows.
 
-use super::{Db, LIMIT, acquire, client, in_time, on_installed_and_18, published, until};
+use super::{Db, HELD_WAIT_MAX, LIMIT, acquire, client, in_time, on_installed_and_18, published, until};
 use postbox_engine::{
     Changes, ClaimLimit, DeadPolicy, HeldChange, HeldQuery, HeldState, Log, LogSource, Settlement, Source, Verdict,
 };
@@ -76,7 +76,7 @@ async fn a_held_row_without_its_event_blocks_nothing(version: PgVersion) {
     let log = db.log();
     acquire(&log).await;
     let loaded = log.load(&[]).await.unwrap();
-    assert!(matches!(loaded.keys[..], [(_, 2, false)]) && loaded.next_due.is_none(), "{loaded:?}");
+    assert!(matches!(loaded.keys[..], [(_, 2, false)]) && loaded.next_due == Some(HELD_WAIT_MAX), "{loaded:?}");
 
     db.sql("UPDATE postbox.held SET due_at = now() - interval '1 hour' WHERE id = 1").await;
     let open = loaded.keys.iter().map(|(key, ..)| *key).collect();
@@ -112,7 +112,9 @@ async fn replays_are_claimed_in_order_with_few_index_reads(version: PgVersion) {
     let read: i64 = db.one("SELECT idx_tup_read FROM pg_stat_user_indexes WHERE indexrelname = 'held_due'").await;
 
     // Each claim skips the entries in flight twice: to find the ready events, and to find the next due time.
-    let entries_max = i64::try_from((1..=REPLAYS / BATCH).map(|n| 2 * n * BATCH + 1).sum::<usize>()).unwrap();
+    // The last claim finds no such time, and skips them once more to look for a postponed timer.
+    let by_claims: usize = (1..=REPLAYS / BATCH).map(|n| 2 * n * BATCH + 1).sum();
+    let entries_max = i64::try_from(by_claims + REPLAYS).unwrap();
     println!("{REPLAYS} replays, {BATCH} at once: {read} index entries");
     assert!((entries_max / 2..=entries_max).contains(&read), "{read} index entries, not {entries_max} at most");
 }

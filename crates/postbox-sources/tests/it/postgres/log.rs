@@ -1,6 +1,6 @@
 //! The basic operations of `PostgresLog`: reading in commit order, settling, held events and the lease.
 
-use super::{Db, LIMIT, acquire, client, drain, in_time, on_installed_and_18, page, published, until};
+use super::{Db, HELD_WAIT_MAX, LIMIT, acquire, client, drain, in_time, on_installed_and_18, page, published, until};
 use postbox_engine::{Changes, HeldChange, HeldQuery, HeldState, Log, SourceErrorKind};
 use postbox_sources::postgres::{PostgresLog, PostgresOptions};
 use postbox_testkit::services::PgVersion;
@@ -311,7 +311,7 @@ async fn a_late_settle_keeps_the_due_time(version: PgVersion) {
     let log = db.log();
     acquire(&log).await;
 
-    for (time, seconds) in [("'infinity'", 3_000_000_000), ("now() + interval '1 hour'", 3_000)] {
+    for time in ["'infinity'", "now() + interval '1 hour'"] {
         db.sql(&format!(
             "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, available_at)
              VALUES ('order', '1', 'later', {time})"
@@ -323,8 +323,7 @@ async fn a_late_settle_keeps_the_due_time(version: PgVersion) {
         log.record(&Changes { held, ..published(&page) }).await.unwrap();
 
         let query = HeldQuery { limit: LIMIT, open: vec![], skip: vec![] };
-        let next = log.held(&query).await.unwrap().next_due.unwrap();
-        assert!(next.as_secs() > seconds, "{next:?}");
+        assert_eq!(log.held(&query).await.unwrap().next_due, Some(HELD_WAIT_MAX));
     }
 
     let due = "SELECT bool_and(due_at = available_at) FROM postbox.held JOIN postbox.outbox USING (id)";
@@ -365,7 +364,7 @@ async fn held_events_come_when_they_are_due(version: PgVersion) {
     let due = log.held(&query).await.unwrap();
     assert_eq!(ids(&due), [page.events[0].id(), page.events[5].id()]);
     assert_eq!(due.events[1].state, HeldState::Replay);
-    assert!(due.next_due.is_some_and(|d| d > Duration::from_secs(3500)), "{:?}", due.next_due);
+    assert_eq!(due.next_due, Some(HELD_WAIT_MAX));
 
     query.open = vec![key(1)];
     query.skip = vec![page.events[0].held_id()];

@@ -48,6 +48,9 @@ use std::future::Future;
 use std::time::Duration;
 use tokio_postgres::{Client, NoTls};
 
+/// While a held event has a due time, the relay looks again after this long, because a timer may have been moved.
+const HELD_WAIT_MAX: std::time::Duration = std::time::Duration::from_secs(5);
+
 /// How long any wait may take. It is generous, because it must detect only hangs and not a busy machine.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(180);
 /// The default retention.

@@ -316,9 +316,10 @@ fn next_due_sql(schema: &str) -> String {
     let scheduled = format!("{schema}.held h WHERE stream = $1 AND shard = $2 AND {HAS_DUE_TIME}");
 
     format!(
-        "SELECT (extract(epoch FROM statement_timestamp()) * 1000000)::bigint, least(
-           (SELECT (
-              extract(epoch FROM least(due_at, statement_timestamp() + interval '1 day') - statement_timestamp()) * 1000000
+        "SELECT (extract(epoch FROM statement_timestamp()) * 1000000)::bigint, coalesce(
+           (SELECT least(
+              extract(epoch FROM least(due_at, statement_timestamp() + interval '1 day') - statement_timestamp()) * 1000000,
+              {wait_max_us}
             )::bigint
             FROM {scheduled}
               AND {not_skipped}
