@@ -91,7 +91,8 @@ fn only_a_lease_without_its_transaction_or_its_row_is_lost(server: Server) {
     let held = json!({ &leases[0]: 2_000, &leases[1]: 2_000 });
     let report = json!({ "with_transaction": [leases[0]], "without_transaction": [leases[1], closed] });
     let (_, status) = site.report("worker", &held, &report);
-    assert_eq!(status, json!({ "lost": [leases[0], closed], "is_drained": false, "lease_ms": 3_599_100 }));
+    assert_eq!(status["lost"], json!([leases[0], closed]));
+    assert_eq!((&status["is_drained"], &status["lease_ms"]), (&json!(false), &json!(3_599_100)));
 }
 
 fn the_kind_and_the_code_decide_the_outcome(server: Server) {

@@ -34,7 +34,7 @@ fn queued(site: &Site, consumer: &str) -> Vec<String> {
 
 fn one_command_installs_subscribes_and_delivers(server: Server) {
     let site = empty_site(server);
-    site.folder.run(&arguments(&BILLING[1..], "true")).failed_with(1, &["add --migrate"]);
+    site.folder.run(&arguments(&BILLING[1..], "true")).failed_with(1, &["add --setup"]);
     // `main` is the default stream's name, which no consumer may have.
     site.folder.run(&arguments(&["--migrate", "--consumer", "main"], "true")).failed_with(2, &["main"]);
 

@@ -83,9 +83,9 @@ async fn writers_wake_a_sleeping_reader(version: PgVersion) {
     let deadline = Instant::now() + DEADLINE;
     let before = polls();
     for n in 1..=20 {
-        // An INSERT without rows notifies too, and lets the reader sleep on.
+        // This transaction notifies, but leaves no event. The reader would wait for its interval after finding one.
         db.sql("SELECT setval('postbox.wake', 1)").await;
-        db.insert(0, 1).await;
+        db.sql("SELECT postbox.publish('order', '1', 'order.placed'); DELETE FROM postbox.outbox").await;
         while polls() < before + n {
             assert!(Instant::now() < deadline, "notification {n} did not wake the reader");
             tokio::task::spawn_blocking(postbox_testkit::blocking_poll_pause).await.unwrap();
