@@ -1060,6 +1060,8 @@ BEGIN
   IF violated IS NOT NULL THEN
     RAISE check_violation USING
       MESSAGE = format('new row for relation "%s" violates check constraint "%s"', partition, violated),
+      HINT = 'The aggregate type, the event type and the destination must not be empty, headers must be a JSON object, '
+        'created_at must be finite, and only one of payload and payload_binary may be set.',
       CONSTRAINT = violated, SCHEMA = schema_name, TABLE = partition;
   END IF;
 END $body$;
@@ -1186,6 +1188,18 @@ BEGIN
 END
 $body$, '$bin', bin::text), '$schema', $name$"postbox"$name$);
 
+-- guard() runs as its owner, who must be able to call the new function even if another role migrates.
+DO $body$
+DECLARE
+  guard_owner regrole := (
+    SELECT proowner
+    FROM pg_catalog.pg_proc
+    WHERE oid = $name$"postbox".guard()$name$::regprocedure);
+BEGIN
+  EXECUTE format('ALTER FUNCTION %s.require_valid OWNER TO %s', $name$"postbox"$name$, guard_owner);
+  EXECUTE format('ALTER FUNCTION %s.guard_update OWNER TO %s', $name$"postbox"$name$, guard_owner);
+END $body$;
+
 -- Each partition's function keeps its owner and its trigger.
 DO $body$
 DECLARE
@@ -1290,8 +1304,7 @@ BEGIN
   PERFORM "postbox".install_guard();
 END $body$;
 
-CREATE TRIGGER guard_update
-AFTER UPDATE OF aggregate_type, event_type, payload, payload_binary, headers, destination, created_at ON "postbox".outbox
+CREATE TRIGGER guard_update AFTER UPDATE ON "postbox".outbox
 FOR EACH ROW
 EXECUTE FUNCTION "postbox".guard_update();
 
@@ -1304,7 +1317,7 @@ ALTER TABLE "postbox".outbox
   DROP CONSTRAINT IF EXISTS outbox_created_at_finite;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 8, 'd1744dd246ceb7d4', 4);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 8, '28d3eae3b3e258b2', 4);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

@@ -5454,6 +5454,7 @@ DECLARE
   lanes     uuid[];
   failures  integer;
   unhandled "postbox".queue_lease[];
+  addresses tid[];
 
   -- One element for each run of events that was applied.
   runs       integer := 0;
@@ -5493,20 +5494,28 @@ BEGIN
   END LOOP;
 
   IF runs > 0 THEN
-    WITH gone AS (
-      DELETE FROM "postbox".queue e
-      USING generate_series(1, runs) n
-      WHERE e.ctid = ANY (ARRAY(
-        SELECT f.ctid
-        FROM "postbox".queue f
-        WHERE f.consumer = consumer AND f.lane = run_lanes[n] AND f.id BETWEEN run_firsts[n] AND run_lasts[n]
-          AND f.state IN ('new', 'suspect')
-        ORDER BY f.id))
-      RETURNING n, e.event_id)
-    INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
-    SELECT consumer, run_times[g.n], run_leases[g.n], array_agg(g.event_id)
-    FROM gone g
-    GROUP BY 2, 3;
+    -- The ORDER BY keeps the subquery apart, so each run is one range of the index, whatever the statistics say.
+    -- The lock follows a concurrent update. Only a later statement sees the row at its new address.
+    WITH applied AS (
+      SELECT n, e.ctid, e.event_id
+      FROM generate_series(1, runs) n
+      CROSS JOIN LATERAL (
+        SELECT e.ctid, e.event_id
+        FROM "postbox".queue e
+        WHERE e.consumer = consumer AND e.lane = run_lanes[n] AND e.id BETWEEN run_firsts[n] AND run_lasts[n]
+          AND e.state IN ('new', 'suspect')
+        ORDER BY e.id
+        FOR UPDATE) e),
+    recorded AS (
+      INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
+      SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
+      FROM applied a
+      GROUP BY 2, 3)
+    SELECT array_agg(a.ctid) INTO addresses
+    FROM applied a;
+
+    DELETE FROM "postbox".queue e
+    WHERE e.ctid = ANY (addresses);
   END IF;
 
   -- The lanes are locked in sorted order, to avoid deadlocks.
@@ -5821,7 +5830,7 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  given    jsonb := report;
+  given    jsonb := coalesce(report, '{}');
   lease    text;
   is_lost  boolean;
   lost     text[] := '{}';
@@ -6106,7 +6115,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '47b9bf483b761582', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '39bd53a669b09a86', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
