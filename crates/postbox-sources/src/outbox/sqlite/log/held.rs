@@ -25,10 +25,15 @@ const IDS_FROM_JSON: &str = "SELECT value ->> 0 AS id, value ->> 1 AS replay FRO
 /// SQL condition: the event of held row `h` still exists.
 pub(crate) const EVENT_EXISTS: &str = r#"EXISTS (SELECT 1 FROM "postbox_outbox" e WHERE e.id = h.id)"#;
 /// Like [`EVENT_EXISTS`], and the event is no timer that has been postponed. Such a row stays due until `timers` moves it.
+/// The state has a lookup of its own, so that the index on due times still covers `h`.
 const IS_SENDABLE: &str = r#"EXISTS (
   SELECT 1
   FROM "postbox_outbox" e
-  WHERE e.id = h.id AND (h.state = 'delayed' AND e.available_at > max(h.due_at, {now})) IS NOT TRUE)"#;
+  WHERE e.id = h.id
+    AND (e.available_at > max(h.due_at, {now}) AND 'delayed' = (
+      SELECT own.state
+      FROM "postbox_held" own
+      WHERE own.stream = h.stream AND own.id = h.id AND own.replay = h.replay)) IS NOT TRUE)"#;
 
 /// Writes one held row. A delayed row is due at its event's `available_at`, and other rows `?6` milliseconds from now.
 /// If `act` differs, an operator has changed the row since the relay read it. That change stays, unless the relay
@@ -350,7 +355,7 @@ mod tests {
             let state = "SEARCH h USING COVERING INDEX odd_held_state (stream=? AND state=? AND key=?)";
             let taken = "SEARCH h USING PRIMARY KEY (stream=? AND id=? AND replay=?)";
             assert_eq!(plan(&ready_sql()), [&format!("{due}<?)"), state, taken], "{statistics}");
-            assert_eq!(plan(&next_due_sql()), [format!("{due}>?)")], "{statistics}");
+            assert_eq!(plan(&next_due_sql()), vec![format!("{due}>?)"); 2], "{statistics}");
         }
     }
 
