@@ -45,7 +45,7 @@ class Reply:
     is_drained: bool = False
     lease_s: float = 0.0
     wait_s: float = 0.0
-    """For how long a worker that listens has no reason to call, unless it is notified or a lease ends without a commit."""
+    """For how long a worker that listens need not call, unless it is notified or a lease ends without a commit."""
     has_more: bool = False
     """Whether the next call should follow at once."""
     warnings: list[dict[str, str]] | None = None

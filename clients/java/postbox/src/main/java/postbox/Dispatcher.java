@@ -95,8 +95,10 @@ final class Dispatcher {
         ReceiveQueue.Reply reply;
         try {
             Duration expected = quiet.isZero() ? pause : Waits.min(settings.pollInterval(), HEARTBEAT);
-            Duration listening = wanted > 0 && shouldListen(expected) && worker.pool.join(this) ? expected : Duration.ZERO;
-            reply = worker.connections.call(listening, connection -> takeOrListen(connection, wanted, listening, pause));
+            boolean listens = wanted > 0 && shouldListen(expected) && worker.pool.join(this);
+            Duration listening = listens ? expected : Duration.ZERO;
+            reply = worker.connections.call(
+                listening, connection -> takeOrListen(connection, wanted, listening, pause));
         } finally {
             worker.pool.leave(this);
         }

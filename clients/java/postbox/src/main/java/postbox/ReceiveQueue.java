@@ -201,7 +201,8 @@ final class ReceiveQueue {
      * that listens has no reason to call, and is zero if the database names no time.
      */
     record Reply(
-        List<Lease> leases, List<String> lost, boolean isDrained, Duration term, Duration quiet, List<Warning> warnings) {}
+        List<Lease> leases, List<String> lost, boolean isDrained, Duration term, Duration quiet,
+        List<Warning> warnings) {}
 
     /** A message from the database for the worker's log. The code and the subject identify the warning. */
     record Warning(String code, String subject, String text) {}
