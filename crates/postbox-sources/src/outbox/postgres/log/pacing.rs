@@ -37,6 +37,8 @@ const BUSY_AFTER: Duration = Duration::from_millis(500);
 const BREAK_MIN: Duration = Duration::from_millis(40);
 /// A break also lasts this many intervals, so that the reader's own pause of two intervals is none.
 const BREAK_INTERVALS: u32 = 3;
+/// A reader that a notification has woken has paused for only one interval of its own accord.
+const BREAK_INTERVALS_NOTIFIED: u32 = 2;
 
 /// The duration of the wake lease. After a relay crashes, writers skip `NOTIFY` for at most this long.
 pub(super) const WAKE_LEASE: Duration = Duration::from_secs(5);
@@ -178,14 +180,16 @@ impl PollPacer {
         }
         self.unseen.record(now, seen);
 
-        let is_announced = std::mem::take(&mut self.is_notified) || self.writers_skip || seen.writers_skip;
+        let was_notified = std::mem::take(&mut self.is_notified);
+        let is_announced = was_notified || self.writers_skip || seen.writers_skip;
         if seen.drawn > 0 && seen.events > 0 && !is_announced {
             self.unannounced_at = Some(now);
         }
 
         // While writers skip, the reader has not slept, so only an empty poll shows a break.
         let has_writes = seen.drawn > 0 || seen.events > 0;
-        let is_quiet = now - self.written_at >= BREAK_MIN.max(self.interval * BREAK_INTERVALS);
+        let break_intervals = if was_notified { BREAK_INTERVALS_NOTIFIED } else { BREAK_INTERVALS };
+        let is_quiet = now - self.written_at >= BREAK_MIN.max(self.interval * break_intervals);
         let is_break = is_quiet && !(has_writes && self.writers_skip);
         self.writers_skip = seen.writers_skip;
 

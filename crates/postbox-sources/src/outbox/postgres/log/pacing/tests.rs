@@ -126,11 +126,11 @@ fn a_busy_outbox_is_polled_at_the_configured_interval() {
 #[test]
 fn a_lone_event_needs_one_poll_and_goes_at_once() {
     for interval_ms in [5, 20] {
-        let writes = (1..=SECONDS * 10).map(|n| Write { inserts_at: n * 100, ends_at: n * 100 + 2, commits: true });
+        let writes = (1..=SECONDS * 20).map(|n| Write { inserts_at: n * 50, ends_at: n * 50 + 2, commits: true });
         let outcome = run_at(Duration::from_millis(interval_ms), writes.collect(), Wake::On);
 
         // The further statements are those of the start, and of the quiet seconds at the end.
-        assert!(outcome.statements <= SECONDS * 10 + 20 && outcome.longest_delay == 0, "{interval_ms} ms: {outcome:?}");
+        assert!(outcome.statements <= SECONDS * 20 + 20 && outcome.longest_delay == 0, "{interval_ms} ms: {outcome:?}");
     }
 }
 
