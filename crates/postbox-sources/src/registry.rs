@@ -53,7 +53,14 @@ pub struct OwnOutbox {
     pub retention: Option<Duration>,
     /// Replaces the database's default.
     pub poll_interval: Option<Duration>,
+    /// Whether the stream delivers into consumers' queues, which changes the default of `poll_interval`.
+    pub fills_queues: bool,
 }
+
+/// The default of `poll_interval` on PostgreSQL for a stream that fills queues. Each poll that finds events causes several
+/// more statements there, so larger batches save more than they do for a broker.
+#[cfg(feature = "postgres")]
+const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl SourceOptions for OwnOutbox {
     fn admin(&self) -> Result<Arc<dyn Admin>, SourceError> {
@@ -91,6 +98,9 @@ impl SourceOptions for OwnOutbox {
             }
             #[cfg(feature = "postgres")]
             Database::Postgres(url) => {
+                let poll_interval = self.poll_interval.or(self.fills_queues.then_some(QUEUE_POLL_INTERVAL));
+                let stream = Stream { reading: ReadOptions { poll_interval, ..reading }, ..stream };
+
                 let group = PostgresGroup::join(&mut shared.shared, url, config);
                 Ok(BoxGroup::new(ShardedGroup { group, stream }))
             }

@@ -150,8 +150,12 @@ impl Sandbox {
     }
 
     async fn install(&self, part: &str) -> Result<(), SourceError> {
-        let outbox =
-            OwnOutbox { location: self.location.clone(), retention: Some(self.retention), poll_interval: None };
+        let outbox = OwnOutbox {
+            location: self.location.clone(),
+            retention: Some(self.retention),
+            poll_interval: None,
+            fills_queues: false,
+        };
         outbox.admin()?.migrate(part).await.map(drop)
     }
 

@@ -16,11 +16,6 @@ use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
-
-/// The default of `poll_interval` on PostgreSQL for a stream that fills queues. Each poll that finds events causes several
-/// more statements there, so larger batches save more than they do for a broker.
-const QUEUE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The outbox or the queue in `[source]`, which has no name, or in one `[sources.NAME]`.
 #[derive(Clone, Copy)]
@@ -279,7 +274,7 @@ impl<'a> Database<'a> {
         !self.is_own_outbox_on_postgres_or_sqlite() && self.product_without_sql().is_none()
     }
 
-    fn source(self, poll_interval: Option<Duration>) -> Result<Box<dyn SourceOptions>, SourceError> {
+    fn source(self, fills_queues: bool) -> Result<Box<dyn SourceOptions>, SourceError> {
         if let Some(dynamodb) = &self.section.dynamodb {
             dynamodb.source()
         } else if let Some(mongodb) = &self.section.mongodb {
@@ -289,13 +284,14 @@ impl<'a> Database<'a> {
         } else {
             // Unlike `retention`, `chosen_retention` is `None` if the key is not set. A migration then shortens nothing.
             let retention = self.section.chosen_retention;
-            Ok(Box::new(OwnOutbox { location: self.location(), retention, poll_interval }))
+            let poll_interval = self.section.poll_interval;
+            Ok(Box::new(OwnOutbox { location: self.location(), retention, poll_interval, fills_queues }))
         }
     }
 
     /// Creates the source's interface for admin operations. Does not connect.
     pub(crate) fn open_admin(self) -> Result<Arc<dyn Admin>, SourceError> {
-        self.source(None)?.admin()
+        self.source(false)?.admin()
     }
 
     /// Creates a stream's source. Does not connect.
@@ -306,11 +302,7 @@ impl<'a> Database<'a> {
         event_bytes_max: usize,
         fills_queues: bool,
     ) -> Result<BoxGroup, SourceError> {
-        let location = self.location();
-        let is_postgres = !location.is_mysql() && location.sqlite_path().is_none();
-        let poll_interval = self.section.poll_interval.or((fills_queues && is_postgres).then_some(QUEUE_POLL_INTERVAL));
-
-        self.source(poll_interval)?.group(databases, config, event_bytes_max)
+        self.source(fills_queues)?.group(databases, config, event_bytes_max)
     }
 
     /// The stream with this name, if it is configured to read this database.

@@ -59,7 +59,8 @@ impl Service {
         let admin = self.admin(database)?;
         if database.is_queue {
             let retention = database.section.chosen_retention;
-            Ok(OwnOutbox { location: database.location(), retention, poll_interval: None }.admin()?)
+            Ok(OwnOutbox { location: database.location(), retention, poll_interval: None, fills_queues: false }
+                .admin()?)
         } else {
             Ok(admin)
         }

@@ -23,7 +23,8 @@ use std::time::Duration;
 /// # Errors
 /// The location is invalid, or names a database that this build lacks.
 pub fn open_admin(location: &Location, retention: Duration) -> Result<Arc<dyn Admin>, SourceError> {
-    OwnOutbox { location: location.clone(), retention: Some(retention), poll_interval: None }.admin()
+    OwnOutbox { location: location.clone(), retention: Some(retention), poll_interval: None, fills_queues: false }
+        .admin()
 }
 
 /// Creates the admin interface of an existing outbox table or event store, without connecting.
@@ -44,11 +45,13 @@ impl Databases {
     /// # Errors
     /// See [`Databases::stream`].
     pub fn open(&mut self, config: &SourceConfig, event_bytes_max: usize) -> Result<BoxGroup, SourceError> {
-        OwnOutbox { location: config.location.clone(), retention: Some(config.retention), poll_interval: None }.group(
-            self,
-            config,
-            event_bytes_max,
-        )
+        OwnOutbox {
+            location: config.location.clone(),
+            retention: Some(config.retention),
+            poll_interval: None,
+            fills_queues: false,
+        }
+        .group(self, config, event_bytes_max)
     }
 
     /// Like [`Databases::open`], for an existing outbox table or event store. `config.location` is not used.
