@@ -25,6 +25,7 @@ mod log_source;
 mod message;
 mod meter;
 mod observer;
+mod outage_log;
 // Deliberate bugs that the simulator must detect. Only it enables the feature, without which every check for one is false.
 #[cfg(feature = "planted")]
 pub mod planted;

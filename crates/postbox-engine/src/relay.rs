@@ -12,6 +12,7 @@ mod send_window;
 mod stall;
 mod timeout;
 
+use crate::outage_log::OutageLog;
 use crate::planted::{self, Bug};
 use crate::telemetry::Counters;
 use crate::turn::TurnOptions;
@@ -156,6 +157,7 @@ impl<S: Source, K: Sink> Relay<S, K> {
         let mut failures = 0;
         let stream = self.options.stream.clone();
         let mut errors = TermErrors::default();
+        let mut outage_log = OutageLog::default();
 
         // The meter is shared with the source. Besides carrying the source's measurements, it tells the source to skip
         // its first round of retention if a recent turn has run one.
@@ -179,6 +181,9 @@ impl<S: Source, K: Sink> Relay<S, K> {
                     let mut term = LeaseTerm::new(&self, valid_for, &errors, &mut rng);
                     let end = term.run(&mut stop).await;
                     errors.ended(end.source_error(), began.elapsed(), term.has_progressed());
+                    if term.has_progressed() || began.elapsed() > Retry::OUTAGE_PAUSE_MAX {
+                        outage_log.recovered();
+                    }
                     end
                 }
                 Err(error) => End::Lost(error),
@@ -207,7 +212,9 @@ impl<S: Source, K: Sink> Relay<S, K> {
                 SourceErrorKind::Refused if !self.retry_refused => return Err(error),
                 SourceErrorKind::LeaseLost => tracing::warn!(%stream, "lease lost, standing by"),
                 SourceErrorKind::Refused | SourceErrorKind::Unavailable | SourceErrorKind::Disconnected => {
-                    tracing::warn!(%stream, %error, "source unavailable")
+                    if let Some(error) = outage_log.text_for(&error) {
+                        tracing::warn!(%stream, %error, "source unavailable");
+                    }
                 }
             }
 

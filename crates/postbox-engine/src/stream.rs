@@ -5,6 +5,7 @@
 //! A *stream* delivers one outbox to one sink, and a *shard* is a subset of its aggregates. `planted::is` is false except in
 //! tests that switch on a deliberate bug.
 
+use crate::outage_log::OutageLog;
 use crate::planted::{self, Bug};
 use crate::relay::{SHUTDOWN_TIMEOUT, STAND_BY_POLL};
 use crate::share::{Closed, View};
@@ -118,6 +119,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
         let mut relays = JoinSet::new();
         let mut successful_polls = 0u64;
         let mut failures = 0;
+        let mut outage_log = OutageLog::default();
         let mut poll_at = Instant::now();
         let mut outcome = Ok(Stopped::Clean);
 
@@ -144,6 +146,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                     Ok(view) => {
                         successful_polls += 1;
                         failures = 0;
+                        outage_log.recovered();
 
                         // A relay that starts after the first poll treats `Refused` as an outage: the stream has already
                         // worked, so the error may be transient.
@@ -158,7 +161,7 @@ impl<G: Group, K: Sink> Stream<G, K> {
                         }
 
                         failures += 1;
-                        if running.is_empty() {
+                        if running.is_empty() && let Some(error) = outage_log.text_for(&error) {
                             tracing::warn!(stream = %self.options.stream, %error, "source unavailable");
                         } // otherwise the shards' relays log the outage
                         poll_at = Instant::now() + self.options.retry.outage_pause(failures, &mut rng);

@@ -17,6 +17,7 @@ use super::stall::{Stall, TermErrors};
 use super::timeout::AdaptiveTimeout;
 use super::{Relay, SHUTDOWN_TIMEOUT, Stopped};
 use crate::last_term::LastTerm;
+use crate::outage_log::OutageLog;
 use crate::planted::{self, Bug};
 use crate::sink::summary;
 use crate::telemetry::Counters;
@@ -114,6 +115,7 @@ pub(super) struct LeaseTerm<'a, S, K> {
 
     // Reporting to operators.
     retry_log: RetryLog,
+    outage_log: OutageLog,
     stall: Stall,
     /// The cause of a stall that was last reported to the source.
     reported_cause: Option<String>,
@@ -168,6 +170,7 @@ impl<'a, S: Source, K: Sink> LeaseTerm<'a, S, K> {
             is_idle,
             switching: false,
             retry_log: RetryLog::default(),
+            outage_log: OutageLog::default(),
             stall: Stall::after(errors, now),
             reported_cause: errors.repeated().map(Into::into),
             is_report_due: false,

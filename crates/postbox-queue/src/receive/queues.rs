@@ -35,8 +35,8 @@ pub const TENANT_LIFETIME: Duration = Duration::from_secs(600);
 /// A declaration that is not withdrawn expires, so this must not hold up a shutdown.
 const WITHDRAWAL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The log names a consumer whose processes have been stopped for this many microseconds. A restart takes less.
-const STOPPED_US_MIN: i64 = 120 * 1_000_000;
+/// The log names a consumer whose processes have been stopped for this long. A start or a restart takes less.
+const STOPPED_MIN: Duration = Duration::from_secs(120);
 
 const OLD_QUEUE: &str = "the queue is too old to store declarations, so a deploy that adds a consumer or a type can lose \
     events; hint: run `postbox migrate queue`, on which older relays keep running";
@@ -59,6 +59,7 @@ pub struct Queues {
     pub source: Option<String>,
     pub(super) own: Vec<OwnDeclaration>,
     retention: Duration,
+    created_at: Instant,
     session: Mutex<Option<Arc<Session>>>,
     state: std::sync::Mutex<State>,
 }
@@ -85,7 +86,7 @@ impl Queues {
     /// Does not connect.
     pub fn new(QueuesOptions { queue, source, own, retention, lifetime }: QueuesOptions) -> Arc<Queues> {
         let state = State { lifetime, ..State::default() }.into();
-        Arc::new(Queues { queue, source, own, retention, session: Mutex::default(), state })
+        Arc::new(Queues { queue, source, own, retention, created_at: Instant::now(), session: Mutex::default(), state })
     }
 
     /// Runs one call at a time. An error, a timeout or a cancellation closes the connection.
@@ -233,8 +234,10 @@ impl Queues {
                 self.warn_once(advice::renamed(name, new_name).to_string());
             }
 
-            let is_restarting = consumer.declarations.iter().any(|it| it.live_until > roster.now - STOPPED_US_MIN);
-            if consumer.is_stopped() && !is_restarting {
+            // The consumer may start together with this process, as it does under `postbox run`.
+            let recently = roster.now - STOPPED_MIN.as_micros() as i64;
+            let has_run_recently = consumer.declarations.iter().any(|it| it.live_until > recently);
+            if consumer.is_stopped() && !has_run_recently && self.created_at.elapsed() > STOPPED_MIN {
                 self.warn_once(advice::stopped(name).to_string());
             }
             if let Some(advice) = advice::dropped_topics(consumer) {

@@ -98,6 +98,7 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         } else if health.has_answered {
             self.send_timeout.answered(started.elapsed());
             self.outages = 0;
+            self.outage_log.recovered();
             self.stall.set_outage(None);
         }
     }
@@ -217,7 +218,10 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
 
         let jittered = self.relay.options.retry.outage_pause(self.outages, self.rng);
         let pause = jittered.max(retry_after.unwrap_or_default());
-        tracing::warn!(stream = %self.relay.options.stream, %error, ?pause, "sink unavailable, pausing the stream");
+        if let Some(error) = self.outage_log.text_for(&error) {
+            let pause = Duration::from_millis(pause.as_millis() as u64);
+            tracing::warn!(stream = %self.relay.options.stream, %error, ?pause, "sink unavailable, pausing the stream");
+        }
         self.paused_until = Some(Instant::now() + pause);
     }
 }
