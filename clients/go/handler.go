@@ -117,7 +117,7 @@ func (w *Worker[Tx]) handlerOf(message *Message) registration[Tx] {
 }
 
 func (w *Worker[Tx]) unhandled(message *Message) error {
-	return unhandledError{route{message.Type, message.SchemaVersion}, w.isConsumer}
+	return unhandledError{route{message.Type, message.SchemaVersion}, w.declares}
 }
 
 func (w *Worker[Tx]) handlesType(eventType string) bool {

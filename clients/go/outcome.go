@@ -79,12 +79,12 @@ func withStack(cause error) string {
 
 type unhandledError struct {
 	route
-	isConsumer bool
+	isDeclared bool
 }
 
 func (e unhandledError) Error() string {
 	remedy := "register one, or ignore other types with `worker.Declare(nil)`"
-	if e.isConsumer { // it already ignores other types
+	if e.isDeclared { // it already ignores other types
 		remedy = "register one"
 	}
 

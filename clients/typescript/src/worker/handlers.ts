@@ -10,7 +10,8 @@ import { type Middleware, runChain } from "./middleware.js";
 import { UnhandledError } from "./outcome.js";
 import { telemetry } from "./telemetry.js";
 
-const UNHANDLED_HINT =
+const UNKNOWN_TYPE_HINT = "add one, and retry the event if it is dead";
+const UNDECLARED_HINT =
   "add one, or ignore other types with the worker's option `declare: true`, and retry the event if it is dead";
 const UNKNOWN_VERSION_HINT = "add one for that version, and retry the event if it is dead";
 
@@ -29,13 +30,15 @@ export class Handlers<Tx> {
   readonly #middleware: Middleware<Tx>[];
   readonly #entries = new Map<string, Entry<Tx>>();
   readonly #eventTypes = new Set<string>();
+  readonly #declares: boolean;
   #fallback: Entry<Tx> | undefined;
   hasAnyWithTransaction = false;
   hasAnyWithoutTransaction = false;
 
-  constructor(protocol: Protocol<Tx>, consumer: string) {
+  constructor(protocol: Protocol<Tx>, consumer: string, declares: boolean) {
     const builtIn = telemetry(consumer);
     this.#protocol = protocol;
+    this.#declares = declares;
     this.#builtIn = builtIn ? [builtIn] : [];
     this.#middleware = [...this.#builtIn];
   }
@@ -78,7 +81,8 @@ export class Handlers<Tx> {
   async run(event: QueuedEvent, cancellation: AbortController, tx?: Tx, lifetime?: Lifetime): Promise<void> {
     const entry = this.#find(event);
     if (!entry) {
-      const hint = this.takesType(event) ? UNKNOWN_VERSION_HINT : UNHANDLED_HINT;
+      const typeHint = this.#declares ? UNKNOWN_TYPE_HINT : UNDECLARED_HINT;
+      const hint = this.takesType(event) ? UNKNOWN_VERSION_HINT : typeHint;
       throw new UnhandledError(`${keyOf(event)} has no handler; hint: ${hint}`);
     }
 

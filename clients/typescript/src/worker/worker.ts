@@ -35,7 +35,7 @@ export class Worker<Tx> {
   /** @internal */
   constructor(store: Store<Tx>, settings: Settings) {
     this.store = store;
-    this.handlers = new Handlers(store.protocol, settings.consumer);
+    this.handlers = new Handlers(store.protocol, settings.consumer, settings.declare);
     this.settings = settings;
   }
 

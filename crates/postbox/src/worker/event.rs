@@ -119,8 +119,8 @@ impl HandlerError {
     /// goes on. The event returns when a worker has a handler.
     pub fn unhandled(event: &QueuedEvent) -> HandlerError {
         let reason = format!(
-            "no handler for event type {:?}, version {}; hint: handle it, or ignore other types with \
-             `Worker::declare`, and retry the event if it is dead",
+            "no handler for event type {:?}, version {}; hint: handle it, and retry the event if it is dead. Only a \
+             `Consumer`, or a worker with `Worker::declare`, ignores the types that it does not list",
             event.event_type, event.schema_version
         );
         HandlerError::new(reason, Kind::Unhandled, None)

@@ -39,7 +39,7 @@ class _Worker(Generic[Tx, Result]):
 
         self._database = database
         self._settings = settings
-        self._handlers = Handlers(self._is_async)
+        self._handlers = Handlers(self._is_async, settings.declare)
         self._runs: list[Run] = []
         self._is_stopping = False
 

@@ -27,8 +27,9 @@ class Handler:
 
 
 class Handlers:
-    def __init__(self, is_async: bool) -> None:
+    def __init__(self, is_async: bool, declares: bool) -> None:
         self._is_async = is_async
+        self._declares = declares
         self._handlers: dict[Key, Handler] = {}
         # Each function, and whether it needs a transaction.
         self._middleware: list[tuple[Callable[..., Any], bool]] = []
@@ -93,7 +94,7 @@ class Handlers:
             return found
 
         hint = "register one"
-        if not self.takes(event.event_type):
+        if not self._declares and not self.takes(event.event_type):
             hint += ", or ignore other types with the worker's option `declare=True`"
         raise Unhandled(
             f"there is no handler for {event.event_type!r} version {event.schema_version}; hint: {hint}, and retry the "

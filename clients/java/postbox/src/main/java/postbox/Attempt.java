@@ -51,7 +51,7 @@ final class Attempt {
             enter(Step.BEGINNING);
             if (!hasTransaction) {
                 enter(Step.HANDLING);
-                settings.handlers().dispatch(null, current);
+                settings.handlers().dispatch(null, current, settings.declares());
             } else if (settings.transactions() instanceof JdbcTransactions plain) {
                 try (Connection borrowed = plain.dataSource().getConnection()) {
                     adopt(borrowed); // on MySQL, leaving autocommit mode is already a round trip
@@ -192,7 +192,7 @@ final class Attempt {
             for (Message message : lease.messages()) {
                 handle.checkAlive();
                 current = message;
-                settings.handlers().dispatch(tx, message);
+                settings.handlers().dispatch(tx, message, settings.declares());
             }
             return null;
         }));

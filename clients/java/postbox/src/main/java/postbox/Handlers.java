@@ -123,12 +123,18 @@ public final class Handlers {
         return fallback != null || handlesType(eventType);
     }
 
-    /** Runs the event's handler in the event's trace, and with its correlation id. */
+    /** For the test helpers, which pass a declaring worker only the types that it handles. */
     void dispatch(Connection tx, Message message) throws Exception {
+        dispatch(tx, message, false);
+    }
+
+    /** Runs the event's handler in the event's trace, and with its correlation id. */
+    void dispatch(Connection tx, Message message, boolean declares) throws Exception {
         MessageHandler handler = find(message);
         if (handler == null) {
             Key key = new Key(message.eventType(), message.schemaVersion());
-            throw new Unhandled(key, handlesType(key.eventType()) ? Unhandled.VERSION_HINT : Unhandled.TYPE_HINT);
+            String typeHint = declares ? Unhandled.TYPE_HINT : Unhandled.UNDECLARED_HINT;
+            throw new Unhandled(key, handlesType(key.eventType()) ? Unhandled.VERSION_HINT : typeHint);
         }
 
         Runnable leaveTrace = Tracing.enter(message.headers());
@@ -187,7 +193,8 @@ public final class Handlers {
     static final class Unhandled extends IllegalStateException {
         private static final long serialVersionUID = 1L;
         private static final String VERSION_HINT = "add one for this version";
-        private static final String TYPE_HINT = "add one, or ignore other types with `postbox.consumer` or the "
+        private static final String TYPE_HINT = "add one";
+        private static final String UNDECLARED_HINT = "add one, or ignore other types with `postbox.consumer` or the "
             + "worker's `declare()` (in Spring, `@PostboxConsumer` or `postbox.worker.declare=true`)";
 
         private Unhandled(Key key, String hint) {
