@@ -1042,7 +1042,23 @@ EXECUTE $step$
 -- compatible-from: 4
 -- Replaces the outbox's four check constraints and its trigger `wake` with checks in the trigger `guard`, which makes an
 -- INSERT cheaper. Lets a commit succeed if a trigger's ASSERT fails while commit order renumbers its events.
--- It reads and rewrites no row.
+-- It reads and rewrites no row. It also describes the tables.
+
+-- A comment may have to wait for a vacuum, so these come before the locks that others wait for.
+COMMENT ON TABLE "postbox".outbox IS
+  'postbox: events that applications have published. The relay removes them after the retention period.';
+COMMENT ON TABLE "postbox".cursor IS
+  'postbox: how far each stream has delivered the outbox.';
+COMMENT ON TABLE "postbox".held IS
+  'postbox: the state of failed, waiting and delayed events.';
+COMMENT ON TABLE "postbox".lease IS
+  'postbox: which relay serves each shard of a stream.';
+COMMENT ON TABLE "postbox".relay IS
+  'postbox: the relays that are running.';
+COMMENT ON TABLE "postbox".act IS
+  'postbox: the log of operations on the outbox, such as retries and discards.';
+COMMENT ON TABLE "postbox".sequence IS
+  'postbox: the last aggregate_seq of each aggregate. Its rows must stay.';
 
 CREATE FUNCTION "postbox".require_valid(event "postbox".outbox, schema_name text, partition text)
 RETURNS void
@@ -1317,7 +1333,7 @@ ALTER TABLE "postbox".outbox
   DROP CONSTRAINT IF EXISTS outbox_created_at_finite;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 8, '28d3eae3b3e258b2', 4);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 8, '8af38f139b72b46f', 4);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

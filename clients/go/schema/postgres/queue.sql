@@ -4045,6 +4045,34 @@ EXECUTE $step$
 -- mistakes. Workers go on after pg_upgrade, and keep waiting in a copy whose transaction counter has caught up.
 -- Leases are taken and closed as sets, and the reply says when the worker must call again.
 
+-- A comment may have to wait for a vacuum, so these come before the locks that others wait for.
+COMMENT ON TABLE "postbox".queue IS
+  'postbox: events that consumers have received and not yet applied.';
+COMMENT ON TABLE "postbox".queue_consumer IS
+  'postbox: the consumers and their retry policies.';
+COMMENT ON TABLE "postbox".queue_declaration IS
+  'postbox: the event types and topics that each consumer wants.';
+COMMENT ON TABLE "postbox".queue_ignored IS
+  'postbox: the ids of events that a consumer has ignored because of their type.';
+COMMENT ON TABLE "postbox".queue_receiver IS
+  'postbox: which receiver fills the queue of each consumer.';
+COMMENT ON TABLE "postbox".queue_topic IS
+  'postbox: how far each consumer has read each topic of its broker.';
+COMMENT ON TABLE "postbox".queue_lane IS
+  'postbox: the aggregates that have events in the queue.';
+COMMENT ON TABLE "postbox".queue_lease IS
+  'postbox: which worker holds which events.';
+COMMENT ON TABLE "postbox".queue_worker IS
+  'postbox: the last heartbeat of each worker.';
+COMMENT ON TABLE "postbox".queue_position IS
+  'postbox: the last aggregate_seq that a consumer has received of each aggregate. Its rows must stay.';
+COMMENT ON TABLE "postbox".queue_applied IS
+  'postbox: when the events of the last day were applied.';
+COMMENT ON TABLE "postbox".queue_counter IS
+  'postbox: the totals of each consumer, for postbox status.';
+COMMENT ON TABLE "postbox".queue_operation IS
+  'postbox: the log of operations on consumers, such as retries and discards.';
+
 -- Workers read this table before they write to any other, so it is locked first.
 ALTER TABLE "postbox".queue_worker
   ADD COLUMN event_types text,
@@ -4064,6 +4092,9 @@ CREATE TABLE "postbox".queue_unhandled (
   return_from uuid,                               -- the lane at which queue_return() continues
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
+
+COMMENT ON TABLE "postbox".queue_unhandled IS
+  'postbox: the event types for which a consumer has found no handler.';
 
 CREATE OR REPLACE FUNCTION "postbox".queue_is_copy()
 RETURNS boolean
@@ -6115,7 +6146,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, '39bd53a669b09a86', 1);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 9, 'eb1ed9d0f3704b02', 1);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

@@ -55,6 +55,7 @@ impl Parser {
                     block_owner = latest.filter(|index| owns_blocks(&self.objects[*index])).or(block_owner);
                 }
                 ("ALTER", _) => self.alter_table(&tokens),
+                ("COMMENT", _) => self.comment_on_table(&tokens),
                 ("INSERT" | "DO", Some(table)) => self.add_to_table(table, Kind::Rows, "", text.into()),
                 ("DO", None) => self.complete(block_owner, text),
                 ("GRANT", _) => self.complete(latest, text),
@@ -100,10 +101,18 @@ impl Parser {
         Some(index)
     }
 
+    fn index_of_table(&self, name: &str) -> Option<usize> {
+        self.objects.iter().position(|object| object.kind == Kind::Table && object.name == name)
+    }
+
+    fn comment_on_table(&mut self, tokens: Tokens<'_>) {
+        let Some((table, _)) = split_name(skip(tokens, &["COMMENT", "ON", "TABLE"])) else { return };
+        self.complete(self.index_of_table(table), span(self.script, tokens));
+    }
+
     fn alter_table(&mut self, tokens: Tokens<'_>) {
         let Some((table, actions)) = split_name(skip(tokens, &["ALTER", "TABLE"])) else { return };
-        let index = self.objects.iter().position(|object| object.kind == Kind::Table && object.name == table);
-        self.complete(index, span(self.script, tokens));
+        self.complete(self.index_of_table(table), span(self.script, tokens));
 
         for action in split_list(actions) {
             let element = skip(action, &["ADD", "ALTER", "COLUMN", "IF", "NOT", "EXISTS"]);

@@ -15,7 +15,8 @@ macro_rules! files {
 pub const POSTGRES: &[Files] = &[
     (
         "outbox",
-        files!("postgres/outbox": "tables", "progress", "sequence", "publish", "triggers", "commit_order", "views"),
+        files!("postgres/outbox": "tables", "progress", "sequence", "publish", "triggers", "commit_order", "views",
+            "comments"),
     ),
     ("inbox", files!("postgres": "inbox")),
     ("requests", files!("postgres": "requests")),
@@ -24,7 +25,7 @@ pub const POSTGRES: &[Files] = &[
         "queue",
         files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "leasing", "dispatch",
             "consumers", "declare", "report", "failures", "operations", "copies", "lists", "unhandled", "warnings",
-            "mistakes"),
+            "mistakes", "comments"),
     ),
 ];
 

@@ -3,6 +3,7 @@
 pub(crate) mod guide;
 mod incidents;
 mod limits;
+mod removing;
 mod runbook;
 mod start;
 mod timers;

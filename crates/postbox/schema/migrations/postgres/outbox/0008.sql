@@ -1,7 +1,23 @@
 -- compatible-from: 4
 -- Replaces the outbox's four check constraints and its trigger `wake` with checks in the trigger `guard`, which makes an
 -- INSERT cheaper. Lets a commit succeed if a trigger's ASSERT fails while commit order renumbers its events.
--- It reads and rewrites no row.
+-- It reads and rewrites no row. It also describes the tables.
+
+-- A comment may have to wait for a vacuum, so these come before the locks that others wait for.
+COMMENT ON TABLE {schema}.outbox IS
+  'postbox: events that applications have published. The relay removes them after the retention period.';
+COMMENT ON TABLE {schema}.cursor IS
+  'postbox: how far each stream has delivered the outbox.';
+COMMENT ON TABLE {schema}.held IS
+  'postbox: the state of failed, waiting and delayed events.';
+COMMENT ON TABLE {schema}.lease IS
+  'postbox: which relay serves each shard of a stream.';
+COMMENT ON TABLE {schema}.relay IS
+  'postbox: the relays that are running.';
+COMMENT ON TABLE {schema}.act IS
+  'postbox: the log of operations on the outbox, such as retries and discards.';
+COMMENT ON TABLE {schema}.sequence IS
+  'postbox: the last aggregate_seq of each aggregate. Its rows must stay.';
 
 CREATE FUNCTION {schema}.require_valid(event {schema}.outbox, schema_name text, partition text)
 RETURNS void

@@ -4,6 +4,34 @@
 -- mistakes. Workers go on after pg_upgrade, and keep waiting in a copy whose transaction counter has caught up.
 -- Leases are taken and closed as sets, and the reply says when the worker must call again.
 
+-- A comment may have to wait for a vacuum, so these come before the locks that others wait for.
+COMMENT ON TABLE {schema}.queue IS
+  'postbox: events that consumers have received and not yet applied.';
+COMMENT ON TABLE {schema}.queue_consumer IS
+  'postbox: the consumers and their retry policies.';
+COMMENT ON TABLE {schema}.queue_declaration IS
+  'postbox: the event types and topics that each consumer wants.';
+COMMENT ON TABLE {schema}.queue_ignored IS
+  'postbox: the ids of events that a consumer has ignored because of their type.';
+COMMENT ON TABLE {schema}.queue_receiver IS
+  'postbox: which receiver fills the queue of each consumer.';
+COMMENT ON TABLE {schema}.queue_topic IS
+  'postbox: how far each consumer has read each topic of its broker.';
+COMMENT ON TABLE {schema}.queue_lane IS
+  'postbox: the aggregates that have events in the queue.';
+COMMENT ON TABLE {schema}.queue_lease IS
+  'postbox: which worker holds which events.';
+COMMENT ON TABLE {schema}.queue_worker IS
+  'postbox: the last heartbeat of each worker.';
+COMMENT ON TABLE {schema}.queue_position IS
+  'postbox: the last aggregate_seq that a consumer has received of each aggregate. Its rows must stay.';
+COMMENT ON TABLE {schema}.queue_applied IS
+  'postbox: when the events of the last day were applied.';
+COMMENT ON TABLE {schema}.queue_counter IS
+  'postbox: the totals of each consumer, for postbox status.';
+COMMENT ON TABLE {schema}.queue_operation IS
+  'postbox: the log of operations on consumers, such as retries and discards.';
+
 -- Workers read this table before they write to any other, so it is locked first.
 ALTER TABLE {schema}.queue_worker
   ADD COLUMN event_types text,
@@ -23,6 +51,9 @@ CREATE TABLE {schema}.queue_unhandled (
   return_from uuid,                               -- the lane at which queue_return() continues
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
+
+COMMENT ON TABLE {schema}.queue_unhandled IS
+  'postbox: the event types for which a consumer has found no handler.';
 
 CREATE OR REPLACE FUNCTION {schema}.queue_is_copy()
 RETURNS boolean
