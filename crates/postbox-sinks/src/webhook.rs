@@ -17,6 +17,7 @@ mod flow;
 mod gate;
 mod headers;
 mod options;
+mod redirect;
 mod response;
 mod sign;
 mod verdict;
@@ -134,17 +135,22 @@ impl WebhookSink {
     /// Validates and probes each distinct destination, and returns one message per problem. Skips the sink's own `url`,
     /// which [`Sink::check`] probes.
     pub async fn check_urls(&self, destinations: &[&str]) -> Vec<String> {
-        let mut problems = Vec::new();
+        self.probe_urls(destinations).await.into_iter().filter_map(Result::err).collect()
+    }
+
+    /// Like `check_urls`, but also returns the warnings, as `Ok`.
+    async fn probe_urls(&self, destinations: &[&str]) -> Vec<Result<String, String>> {
+        let mut results = Vec::new();
         for destination in BTreeSet::from_iter(destinations) {
             let validated =
                 self.target(destination).and_then(|url| self.endpoints.credentials(&url).map(|_| url.clone()));
             match validated {
                 Ok(url) if Some(&url) == self.url.as_ref() => {} // `check` probes this URL.
-                Ok(url) => problems.extend(self.client.probe(&url).await.err().map(|error| error.message)),
-                Err(reason) => problems.push(reason),
+                Ok(url) => results.extend(self.client.probe(&url).await.map_err(|error| error.message).transpose()),
+                Err(reason) => results.push(Err(reason)),
             }
         }
-        problems
+        results
     }
 
     /// Sends one message, unless its destination is suspended or has no free slot.
@@ -248,7 +254,7 @@ impl Sink for WebhookSink {
 
     async fn check(&self) -> Result<(), SendError> {
         match &self.url {
-            Some(url) => self.client.probe(url).await,
+            Some(url) => self.client.probe(url).await.map(drop),
             None => Ok(()),
         }
     }

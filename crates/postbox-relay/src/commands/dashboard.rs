@@ -14,11 +14,15 @@ than loopback needs dashboard.token.
 
 Examples:
   postbox dashboard
+  postbox dashboard --payloads
   POSTBOX__DASHBOARD__TOKEN=$(openssl rand -hex 24) postbox dashboard --listen 0.0.0.0:7677")]
 pub(crate) struct Args {
     /// The address to listen on, instead of dashboard.listen
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<std::net::SocketAddr>,
+    /// Show payloads and whole errors, as dashboard.payloads does
+    #[arg(long)]
+    payloads: bool,
 }
 
 pub(crate) async fn run(settings: &Settings, args: &Args) -> Result<(), Failure> {
@@ -28,6 +32,8 @@ pub(crate) async fn run(settings: &Settings, args: &Args) -> Result<(), Failure>
     let mut section = settings.dashboard.clone().unwrap_or_default();
     // `listen = "off"` applies only to the relays that share the configuration file.
     section.listen = args.listen.map(Listen::At).or(section.listen.filter(|listen| *listen != Listen::Off));
+    section.payloads |= args.payloads;
+
     // No relay runs in this process, so the list of its monitors is empty.
     let dashboard = Dashboard::start(settings, Some(&section), Arc::default())?;
 

@@ -75,6 +75,29 @@ pub(super) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
     line(names.to_vec()) + &body.collect::<String>()
 }
 
+/// Like [`table`], but without the columns in which every cell is `0` or `-`. The columns in `always` stay.
+pub(super) fn compact_table(names: &[&str], always: &[&str], rows: &[Vec<String>]) -> String {
+    let has_value = |column: usize| rows.iter().any(|row| !["0", "-"].contains(&row[column].as_str()));
+    let shown =
+        Vec::from_iter((0..names.len()).filter(|column| always.contains(&names[*column]) || has_value(*column)));
+
+    let names = Vec::from_iter(shown.iter().map(|column| names[*column]));
+    let rows = Vec::from_iter(rows.iter().map(|row| shown.iter().map(|column| row[*column].clone()).collect()));
+    table(&names, &rows)
+}
+
+/// The heading of a column with the names of these streams and consumers, which the service calls `stream`.
+pub(super) fn subject_heading<'a>(service: &Service, names: impl IntoIterator<Item = &'a String>) -> &'static str {
+    let (consumers, streams): (Vec<_>, Vec<_>) =
+        names.into_iter().partition(|name| service.settings.receive.contains_key(*name));
+
+    match (consumers.is_empty(), streams.is_empty()) {
+        (true, _) => "STREAM",
+        (false, true) => "CONSUMER",
+        (false, false) => "STREAM/CONSUMER",
+    }
+}
+
 /// Cuts a consumer's error down to its first line, for a table's cell. Returns the other lines, usually a stack, as a
 /// paragraph to print after the table. A stream's error stays whole.
 pub(super) fn take_stack(service: &Service, name: &str, error: &mut Option<String>) -> String {

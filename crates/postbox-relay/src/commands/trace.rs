@@ -3,7 +3,7 @@
 //! A `Trace` is the event's state in one stream (a delivery of the outbox to a sink) or in one consumer's queue. For a
 //! consumer, `stream` is its name, `written_at` is when it received the event, and `published_at` when it applied it.
 
-use super::output::{Format, print, print_json, report_errors, table, take_stack};
+use super::output::{Format, print, print_json, report_errors, subject_heading, table, take_stack};
 use crate::escape;
 use crate::failure::Failure;
 use crate::service::{ErrorKind, Partial, SentTo, Service};
@@ -54,7 +54,8 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         let destinations = String::from_iter(sent.iter().filter_map(destination_line));
         let timer =
             due_at.map(|time| format!("due at {time}; to cancel it, run `postbox events discard {event_id}`\n"));
-        let of_streams = (!streams.is_empty()).then(|| render(&streams) + &destinations + &timer.unwrap_or_default());
+        let of_streams =
+            (!streams.is_empty()).then(|| render(service, &streams) + &destinations + &timer.unwrap_or_default());
         let stacks = take_stacks(service, &mut consumers);
         let timeline = has_consumers.then(|| timeline(service, &streams, &consumers) + &stacks);
         print(&Vec::from_iter(of_streams.into_iter().chain(timeline)).join("\n"))?;
@@ -127,8 +128,8 @@ fn timeline(service: &Service, streams: &[Trace], consumers: &[Trace]) -> String
     table(&["AT", "STEP", "BY", "ERROR"], &rows)
 }
 
-/// A table with one row per stream.
-pub(super) fn render(traces: &[Trace]) -> String {
+/// A table with one row per stream or consumer.
+pub(super) fn render(service: &Service, traces: &[Trace]) -> String {
     let or_dash = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
     let row = |trace: &Trace| {
         vec![
@@ -145,5 +146,6 @@ pub(super) fn render(traces: &[Trace]) -> String {
     };
 
     let rows = Vec::from_iter(traces.iter().map(row));
-    table(&["STREAM", "STATE", "WRITTEN", "SENT", "PUBLISHED", "RELAY", "ATTEMPTS", "ERROR", "OPERATOR"], &rows)
+    let subject = subject_heading(service, traces.iter().map(|trace| &trace.stream));
+    table(&[subject, "STATE", "WRITTEN", "SENT", "PUBLISHED", "RELAY", "ATTEMPTS", "ERROR", "OPERATOR"], &rows)
 }

@@ -41,8 +41,17 @@ pub(crate) struct ShardStatus<'a> {
 
 impl ShardStatus<'_> {
     /// Why a standby could not take over early after the owner's crash, and would have to wait until the lease expires.
-    pub(crate) fn standby_waits(&self) -> Option<String> {
+    fn standby_waits(&self) -> Option<String> {
         self.lease.as_ref().and_then(takeover::standby_waits)
+    }
+
+    /// Like `standby_waits`, but without the wait that is normal behind a pooler. `postbox check` explains that one.
+    pub(crate) async fn unexpected_standby_wait(&self) -> Option<String> {
+        let lease = self.lease.as_ref()?;
+        if takeover::is_normal_behind_pooler(lease) && takeover::is_behind_pooler(self.database).await {
+            return None;
+        }
+        takeover::standby_waits(lease)
     }
 
     /// The form that `postbox status --json` and the API share.

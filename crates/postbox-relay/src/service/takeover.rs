@@ -3,7 +3,8 @@
 //! A lease is the time-limited lock that lets one relay send. With *early takeover*, that relay also holds a PostgreSQL
 //! advisory lock. Its release shows that the relay has disconnected, so a standby need not wait until the lease expires.
 
-use crate::config::show_duration;
+use crate::config::{Database, show_duration};
+use postbox_db::internal::sql::{Connection, Purpose, Server};
 use postbox_sources::internal::{HeldLease, Takeover};
 use std::time::Duration;
 
@@ -18,16 +19,30 @@ pub(super) fn is_early(lease: &HeldLease) -> bool {
     matches!(lease.takeover, Takeover::Connected | Takeover::Disconnected)
 }
 
+/// A relay renews after a third of the duration, so it has missed a renewal once half has passed.
+fn is_overdue(lease: &HeldLease) -> bool {
+    lease.remaining < lease.duration / 2
+}
+
+/// A pooler cannot hold an advisory lock for a relay.
+pub(super) fn is_normal_behind_pooler(lease: &HeldLease) -> bool {
+    matches!(lease.takeover, Takeover::Unannounced) && !is_overdue(lease)
+}
+
+/// False if that is unknown.
+pub(super) async fn is_behind_pooler(database: Database<'_>) -> bool {
+    let Ok(server) = Server::new(&database.location()) else { return false };
+    Connection::open(&server, Purpose::Admin, None).await.is_ok_and(|connection| connection.is_shared)
+}
+
 /// Why a standby must wait until the lease expires. `None` while failover works as well as the database allows.
 pub(super) fn standby_waits(lease: &HeldLease) -> Option<String> {
-    // A relay renews after a third of the duration, so it has missed a renewal once half has passed.
-    let is_overdue = lease.remaining < lease.duration / 2;
     let off = |why: &str| format!("early takeover is off, because {why}");
 
     let (cause, hint) = match lease.takeover {
         // A standby waits only for the end of the send window.
         Takeover::Disconnected => return None,
-        Takeover::Connected | Takeover::Unsupported if !is_overdue => return None,
+        Takeover::Connected | Takeover::Unsupported if !is_overdue(lease) => return None,
         Takeover::Connected => ("the relay has stopped renewing its lease, but is still connected".into(), ""),
         Takeover::Unsupported => ("the relay has stopped renewing its lease".into(), ""),
         Takeover::OldSchema => {

@@ -76,13 +76,18 @@ impl Client {
 
     /// Sends an `OPTIONS` request, which HTTP defines as free of side effects, to exercise DNS, the address filter, the
     /// proxy and TLS. Any response counts as success, except a proxy's demand for credentials.
-    pub(super) async fn probe(&self, url: &Url) -> Result<(), SendError> {
+    ///
+    /// A redirect gives a warning. It is no error, because the receiver may answer a `POST` differently.
+    pub(super) async fn probe(&self, url: &Url) -> Result<Option<String>, SendError> {
         let request = self.http.request(Method::OPTIONS, url.clone()).timeout(self.probe_timeout);
         let result = match self.send(url, request).await {
             Ok(response) if response.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED => {
-                Origin::of(url).classify_response(response, 0).await
+                Origin::of(url).classify_response(response, 0).await.map(|()| None)
             }
-            other => other.map(drop),
+            Ok(response) if response.status().is_redirection() => {
+                Ok(Origin::of(url).classify_response(response, 0).await.err().map(|failure| failure.message))
+            }
+            other => other.map(|_| None),
         };
 
         result.map_err(|Failure { cause, message, .. }| match cause {

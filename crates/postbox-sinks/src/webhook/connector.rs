@@ -6,7 +6,6 @@ use crate::connector::{Connector, Destinations, Diagnosis, InvalidOption, RelayC
 use crate::error::BuildError;
 use crate::units::show_duration;
 use async_trait::async_trait;
-use postbox_engine::Sink;
 use std::time::Duration;
 
 // `WebhookConfig` has only the basic options, because a new field would break its users. `WebhookOptions` has all of them.
@@ -66,13 +65,19 @@ impl Connector for WebhookSink {
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
+        let warning = |text: String| Diagnosis::passed(format!("warning: {text}"));
+
         let mut results = Vec::new();
-        if self.url.is_some() {
-            results.push(Diagnosis::connection(self.check().await));
+        if let Some(url) = &self.url {
+            results.push(match self.client.probe(url).await {
+                Ok(Some(redirect)) => warning(redirect),
+                result => Diagnosis::connection(result.map(drop)),
+            });
         }
 
         // Routes may name other servers, so they are checked even if `url` is unavailable.
-        results.extend(self.check_urls(&destinations.fixed).await.into_iter().map(Diagnosis::failed));
+        let of_routes = self.probe_urls(&destinations.fixed).await;
+        results.extend(of_routes.into_iter().map(|result| result.map_or_else(Diagnosis::failed, warning)));
         results
     }
 }

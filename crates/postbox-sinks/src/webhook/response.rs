@@ -4,6 +4,7 @@
 //! In this file, the receiver is the HTTP server behind the webhook's URL, not postbox's process of that name.
 
 use super::address::PrivateAddress;
+use super::redirect;
 use reqwest::Response;
 use reqwest::header::{HeaderMap, RETRY_AFTER};
 use std::fmt;
@@ -16,7 +17,7 @@ pub(super) struct Origin(String);
 /// A failed request.
 pub(super) struct Failure {
     pub(super) cause: Cause,
-    /// One line without text from the receiver, which is safe to log.
+    /// One line that is safe to log. Its only text from the receiver is the target of a redirect.
     pub(super) message: String,
     /// The start of the response body, which may quote the payload.
     pub(super) body: String,
@@ -91,11 +92,13 @@ impl Origin {
             body.extend_from_slice(&chunk);
         }
 
+        let redirect;
         let too_large;
         let (cause, detail) = match status.as_u16() {
             200..=299 => return Ok(()),
             300..=399 => {
-                (Cause::Misconfigured, "; redirects are not followed; hint: set the URL to the redirect target")
+                redirect = redirect::describe(&response);
+                (Cause::Misconfigured, &*redirect)
             }
             401 | 403 => {
                 (Cause::Misconfigured, "; hint: check the receiver's secret and clock, and the sink's `headers`")

@@ -228,7 +228,7 @@ fn check_warns_once_of_plain_text_that_leaves_this_machine() {
     };
 
     let warned = warnings("kafka-1.invalid:9092, kafka-2.invalid:9092");
-    let expected = "main: sink kafka: warning: events go to kafka-1.invalid:9092, kafka-2.invalid:9092 in";
+    let expected = "WARN  stream main: sink kafka: events go to kafka-1.invalid:9092, kafka-2.invalid:9092 in";
     assert!(matches!(&warned[..], [line] if line.contains(expected)), "{warned:?}");
     assert!(warnings("localhost:1").is_empty());
 }

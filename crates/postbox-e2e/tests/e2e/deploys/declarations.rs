@@ -163,7 +163,7 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
     for event in ["first", "second", "third"] {
         site.deliver(event);
     }
-    assert!(site.postbox("check").contains("warning: no process of consumer mail is running"));
+    assert!(site.postbox("check").contains("WARN  no process of consumer mail is running"));
     site.postbox("consumers remove mail --yes");
     site.deliver("last");
     running.stop();

@@ -143,7 +143,7 @@ fn the_hint_separates_the_services(services: &Services) {
     services.publish("order.first");
     shop.stdout.wait_for("order.first");
     assert!(services.folder.ok(&["status"]).stdout.contains(CONFLICT));
-    assert!(services.folder.ok(&["check"]).stdout.contains("warning: stream main: relays have"));
+    assert!(services.folder.ok(&["check"]).stdout.contains("WARN  stream main: relays have"));
     assert!(!services.hint().contains("replay"), "the leader has missed nothing");
 
     shop.stop();

@@ -60,7 +60,7 @@ impl Oracle {
     pub(super) fn lost(&self, site: &DeploySite, published: usize, report: &str) -> Vec<(String, &'static str, usize)> {
         let payload = if site.server.is_postgres() { "convert_from(payload, 'UTF8')" } else { "payload" };
         let stored = read(site, &format!("SELECT consumer, {payload} FROM postbox.queue WHERE NOT is_raw"));
-        let is_reported = |name: &str| report.lines().any(|line| line.contains("warning") && line.contains(name));
+        let is_reported = |name: &str| report.lines().any(|line| line.starts_with("WARN") && line.contains(name));
 
         let mut lost = self.unapplied(site, published);
         lost.retain(|effect| !(stored.contains(effect) && is_reported(&effect.0)));

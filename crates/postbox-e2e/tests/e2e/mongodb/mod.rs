@@ -194,7 +194,7 @@ fn a_stream_keeps_the_id_field_that_was_unique_at_its_start() {
     assert!(shop.folder.ok(&["relay", "--once"]).stdout.contains(r#""outbox_id":"7""#));
 
     command(doc! { "dropIndexes": "outbox", "index": "id" });
-    check(&["warning: the event id", "outbox_id=7"]);
+    check(&["WARN", "the event id", "outbox_id=7"]);
 }
 
 #[test]

@@ -42,7 +42,9 @@ fn a_relay_works_in_transaction_mode() {
 
     let relay = folder.leading_relay();
     relay.stdout.wait_for(&publish(&folder));
-    assert!(folder.ok(&["status"]).stdout.contains("behind a pooler"));
+    // That is normal behind a pooler, so only the JSON of `status` repeats it.
+    assert!(!folder.ok(&["status"]).stdout.contains("hint:"));
+    assert!(folder.status()["standby_waits"].as_str().unwrap().contains("behind a pooler"));
     assert_eq!(pooler.leftovers(database).unwrap(), [""; 0]);
     relay.stop();
 
@@ -258,7 +260,7 @@ fn a_relay_behind_a_session_pooler_is_woken() {
     let query_value = |sql: &str| direct.value(sql);
 
     let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &pooler.url(database));
-    folder.check(0, &["warning: listen_url", "own_session=true"]);
+    folder.check(0, &["WARN  listen_url", "own_session=true"]);
     let folder = folder.env("POSTBOX__SOURCE__LISTEN_URL", &format!("{}?own_session=true", pooler.url(database)));
     folder.check(0, &["listen_url: connected"]);
 

@@ -332,7 +332,7 @@ fn a_due_time_without_a_zone_is_not_guessed() {
     // first row would be due already, and would be sent two hours early.
     site.configure("available_at = ''", "");
     site.folder.ok(&["migrate"]);
-    site.folder.check(0, &["warning: the times in published_at have no zone"]);
+    site.folder.check(0, &["WARN  the times in published_at have no zone"]);
 
     site.configure("", "");
     site.folder.run_relay(&[]).failed_with(1, &["Asia/Tokyo", "time_zone = \"UTC\""]);

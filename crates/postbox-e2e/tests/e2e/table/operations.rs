@@ -219,7 +219,7 @@ fn mysql_has_an_outbox_of_its_own() {
 
     assert!(site.folder.ok(&["migrate", "outbox", "inbox", "requests"]).stderr.contains("created the outbox tables"));
     assert!(site.folder.ok(&["migrate"]).stderr.contains("nothing to do"));
-    assert!(!site.folder.check(0, &["index"]).contains("warning"));
+    assert!(!site.folder.check(0, &["index"]).contains("WARN"));
 
     let id =
         site.folder.ok(&["publish", "order", "42", "order.placed", "{\"total\": 10}", "--header", "tenant=7"]).stdout;

@@ -121,7 +121,7 @@ fn a_library_table_is_not_read_by_its_names_alone() {
 
     // A mapping by hand reduces that to a warning, which `preset = 'none'` silences.
     site.configure("payload = 'payload'", "");
-    site.folder.check(0, &["warning: the table has the columns of"]);
+    site.folder.check(0, &["WARN  the table has the columns of"]);
 
     site.configure("preset = 'none'", "");
     assert!(

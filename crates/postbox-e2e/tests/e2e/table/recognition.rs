@@ -111,7 +111,7 @@ fn only_new_streams_use_a_rows_own_id(site: &TableSite) {
     // A relay rewrites `mapped_fields` when it takes the lease. The second round shows that the old rules survive that.
     for _ in 0..2 {
         site.sql("UPDATE outbox SET sent = false");
-        site.folder.check(0, &["warning: the rows have an id of their own in public_id", "a UUID derived from id"]);
+        site.folder.check(0, &["WARN  the rows have an id of their own in public_id", "a UUID derived from id"]);
         let message = &site.relay_once(1)[0];
         assert!(message["id"] != UUID && message["headers"]["outbox_id"] == "1", "{message}");
     }

@@ -56,7 +56,7 @@ fn the_hint_of_check_keeps_a_pooler_within_the_budget() {
     assert!(platform.server_connections() > BUDGET);
 
     let report = platform.folder.ok(&["check"]).stdout;
-    assert!(report.contains(&format!("warning: 127.0.0.1:{} is a pooler", unlimited.port())), "{report}");
+    assert!(report.contains(&format!("WARN  127.0.0.1:{} is a pooler", unlimited.port())), "{report}");
     // The hint quotes a line for PgBouncer's `[users]` section in backticks. The second pooler uses it unchanged.
     let setting = report.split('`').find(|quoted| quoted.contains("max_user_connections")).unwrap();
     drop(unlimited);

@@ -180,7 +180,7 @@ fn migrating_under_load_loses_nothing() {
 
     writer.assert_all_delivered(&[&relay.stdout]);
     relay.stdout.wait_for("slow");
-    assert!(!folder.ok(&["check"]).stdout.contains("warning"));
+    assert!(!folder.ok(&["check"]).stdout.contains("WARN"));
     assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1, "the relay was interrupted");
 }
 

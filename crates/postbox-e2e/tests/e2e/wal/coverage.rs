@@ -80,7 +80,7 @@ fn a_row_filter_must_be_accepted_by_name() {
     // Such a stream has already run with the filter, so it continues with a warning.
     site.sql("UPDATE postbox.table_lease SET baseline = NULL");
     site.configure("publication = 'orders'", "");
-    site.folder.check(0, &["warning", "has only the rows"]);
+    site.folder.check(0, &["WARN", "has only the rows"]);
     site.expect(&site.folder.leading_relay(), "");
 }
 

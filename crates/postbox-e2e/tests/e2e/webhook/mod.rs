@@ -22,7 +22,7 @@ pub(crate) fn binary_request(stream: &TcpStream) -> (String, Vec<u8>) {
     while reader.read_line(&mut head).unwrap() > 2 {}
     let head = head.to_lowercase();
 
-    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap();
+    let length = head.lines().find_map(|line| line.strip_prefix("content-length: ")).unwrap_or("0");
     let mut body = vec![0; length.parse().unwrap()];
     reader.read_exact(&mut body).unwrap();
     (head, body)
@@ -67,11 +67,46 @@ fn a_failing_receiver_gets_a_signed_retry_with_the_same_id() {
 }
 
 #[test]
+fn check_and_the_log_name_the_target_of_a_redirect() {
+    let target = serve(|_, _| (200, ""));
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let url = format!("http://{}/old", listener.local_addr().unwrap());
+    let answer =
+        format!("HTTP/1.1 308 Moved\r\nlocation: {target}/new\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
+    std::thread::spawn(move || {
+        for mut stream in listener.incoming().map_while(Result::ok) {
+            request(&stream);
+            stream.write_all(answer.as_bytes()).unwrap();
+        }
+    });
+
+    let folder = outbox(&url, "", 1);
+    let report = folder.check(0, &["WARN  stream main: sink webhook: ", "answered 308"]);
+    assert!(!report.contains("connected\n"), "{report}");
+
+    let relay = folder.relay(&[]);
+    relay.stderr.wait_for(&format!("redirects to {target}/new;"));
+    relay.stop();
+
+    let named = report.split("redirects to ").nth(1).unwrap().split(';').next().unwrap();
+    let config = std::fs::read_to_string(folder.file("postbox.toml")).unwrap();
+    std::fs::write(folder.file("postbox.toml"), config.replace(&url, named)).unwrap();
+
+    let relay = folder.relay(&[]);
+    until("the event is delivered", || folder.json(&["events", "list", "--json"])[0]["state"] == "published");
+    relay.stop();
+}
+
+#[test]
 fn a_missing_url_and_an_invalid_ca_file_are_reported() {
     let config = "[stream.main]\nsink = \"webhook\"\n[stream.main.webhook]\n\
         secret = \"whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw\"\n";
     let check = Folder::with_config(config).run(&["check"]);
-    assert!(check.stdout.contains("warning: `url` is not set") && !check.stdout.contains("connected"), "{check:?}");
+    assert!(
+        check.stdout.contains("WARN  stream main: sink webhook: `url` is not set")
+            && !check.stdout.contains("connected"),
+        "{check:?}"
+    );
 
     let folder = Folder::with_config(&format!(
         "{config}url = \"https://127.0.0.1:1/\"\nallow_private = true\nca_file = \"ca.pem\"\n"

@@ -46,8 +46,9 @@ Examples:
     Add(Add),
     /// Give an existing consumer the past events that it lacks
     #[command(after_help = "\
-Pauses the consumer meanwhile, and puts the past events ahead of those in its queue. It refuses if the consumer has
-already applied a newer event of the same aggregate, unless you add --allow-late.
+Pauses the consumer meanwhile, and puts the past events ahead of those in its queue. The consumer may already have
+applied a newer event of the same aggregate. With --ignored, the command then warns. Otherwise it refuses, unless you add
+--allow-late.
 
 Examples:
   postbox consumers backfill mail --ignored

@@ -1,7 +1,7 @@
 //! `postbox events list`, `show` and `log`: print events and past admin operations. They change nothing.
 
 use super::selection::SelectionArgs;
-use crate::commands::output::{Format, print, print_json, report_errors, table, take_stack};
+use crate::commands::output::{Format, print, print_json, report_errors, subject_heading, table, take_stack};
 use crate::commands::trace;
 use crate::failure::Failure;
 use crate::service::{EventDetail, Partial, Service, due_time_in, listed_json};
@@ -68,6 +68,7 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         console::notice(&format!("showing the newest {}; raise --limit for more", args.limit));
     }
 
+    let subject = subject_heading(service, events.iter().map(|event| &event.stream));
     let has_timers = !due_times.is_empty();
     let rows = events.into_iter().map(|mut event| {
         // This cuts a consumer's error down to its first line. `events show` prints the rest, usually a stack trace.
@@ -90,7 +91,7 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         cells
     });
 
-    let mut names = vec!["EVENT", "TYPE", "AGGREGATE", "STREAM", "STATE", "FAILURES", "WRITTEN"];
+    let mut names = vec!["EVENT", "TYPE", "AGGREGATE", subject, "STATE", "FAILURES", "WRITTEN"];
     names.extend(has_timers.then_some("DUE"));
     names.push("ERROR");
 
@@ -126,7 +127,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
 
     let payload = payload(&event, std::io::stdout().is_terminal());
-    print(&format!("{fields}\n{}{stacks}\n{}{payload}\n", trace::render(&traces), render_failures(failures)))
+    print(&format!("{fields}\n{}{stacks}\n{}{payload}\n", trace::render(service, &traces), render_failures(failures)))
 }
 
 fn render_failures(failures: Vec<Attempt>) -> String {
@@ -169,12 +170,13 @@ pub(super) async fn log(service: &Service, args: &LogArgs) -> Result<(), Failure
         return Ok(());
     }
 
+    let subject = subject_heading(service, records.iter().map(|record| &record.stream));
     let rows = records.into_iter().map(|record| {
         let id = record.id.to_string();
         let events = record.events.to_string();
         let why = record.why.unwrap_or_else(|| "-".into());
         vec![id, record.at, record.verb, events, record.stream, record.who, why, record.selection]
     });
-    print(&table(&["RECORD", "AT", "VERB", "EVENTS", "STREAM", "WHO", "WHY", "SELECTION"], &rows.collect::<Vec<_>>()))?;
+    print(&table(&["RECORD", "AT", "VERB", "EVENTS", subject, "WHO", "WHY", "SELECTION"], &rows.collect::<Vec<_>>()))?;
     outcome
 }

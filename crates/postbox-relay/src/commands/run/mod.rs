@@ -21,8 +21,11 @@ use std::process::Command;
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Starts the relay and its receivers, and then COMMAND. Signals go to COMMAND. After it has exited, the relay delivers the
-events that are due (for up to relay.drain_timeout), and postbox exits with COMMAND's exit code. If either process is
-killed, the other stops too. An outage of the database or the broker stops neither. Replicas become standbys.
+events that are due, and postbox exits with COMMAND's exit code. That takes the relay up to twice relay.drain_timeout.
+With a default consumer and the default settings, allow 60 seconds for the whole shutdown.
+
+If either process is killed, the other stops too. An outage of the database or the broker stops neither. Replicas become
+standbys.
 
 If no sink is configured, DATABASE_URL is all that postbox needs. Each event then goes into the queue of every consumer in
 that database. The first events wait for the first consumer.
