@@ -2,7 +2,7 @@
 
 import { asFailure, get, post } from "./api.js";
 import { errorBox, field, h, hint, openDialog, toast, update } from "./dom.js";
-import { events, number } from "./format.js";
+import { events, filterText, number } from "./format.js";
 import { tenantLabel } from "./tenant.js";
 
 const VERBS = {
@@ -97,7 +97,7 @@ function confirmOperation(session, verb, selection) {
   const { label, done } = VERBS[verb];
   const isConsumer = session.consumers.includes(selection.get("stream") ?? "");
   const effect = (isConsumer && CONSUMER_EFFECTS[verb]) || VERBS[verb].effect;
-  const filters = h("p", "chips", ...[...selection].map(([name, value]) => h("code", "", `${name}: ${value}`)));
+  const filters = h("p", "chips", ...[...selection].map((filter) => h("code", "", filterText(session, filter))));
   const count = h("div", { role: "status" }, h("p", "muted", "Counting the matching events…"));
   const confirm = h("button", { className: verb === "discard" ? "danger" : "primary", disabled: true }, label);
   let expected = 0;

@@ -1,11 +1,11 @@
-// One consumer's page: its problems, its charts, its workers, and what they are running.
+// One consumer's page: its problems, its queue, its workers, what they are running, and its charts.
 
 import { pauseButton } from "./actions.js";
 import { get, poll } from "./api.js";
 import { CONSUMER_MEASURES, timeline } from "./charts.js";
-import { badge, card, empty, errorBox, h, heading, searchLink, table, update } from "./dom.js";
+import { badge, card, compactTable, empty, errorBox, h, heading, searchLink, table, update } from "./dom.js";
 import { ago, duration, eventType, number } from "./format.js";
-import { QUEUE_STATES, countLink, problemRow } from "./overview.js";
+import { QUEUE_COLUMNS, QUEUE_STATES, countLink, problemRow } from "./overview.js";
 
 /** @param {Consumer} consumer */
 function workersCard({ workers }) {
@@ -43,10 +43,10 @@ function queueCard(session, consumer) {
   const name = consumer.consumer;
   const states = QUEUE_STATES.map((state) => countLink(name, state, consumer[state]));
   const totals = [consumer.unhandled, consumer.ignored, consumer.failures].map((n) => (n === null ? "–" : number(n)));
-  const columns = ["#Pending", "#Retry", "#Waiting", "#Early", "#Dead", "#No handler", "#Ignored", "#Failed attempts"];
+  const columns = [...QUEUE_COLUMNS, "#No handler?", "#Ignored?", "#Failed attempts?"];
 
   const header = h("header", "", h("h2", "", "Queue"), pauseButton(session, "consumer", name, consumer.paused));
-  return h("section", "card", header, table(columns, [[...states, ...totals]]));
+  return h("section", "card", header, compactTable(columns, [[...states, ...totals]]));
 }
 
 /**
@@ -59,7 +59,7 @@ export function showConsumer({ root, session, signal }, name) {
   const health = h("div", "");
   const cards = h("div", "stack");
   const title = heading(`Consumer ${name}`, searchLink({ stream: name }, "Show events"), charts.range);
-  update(root, title, failure, health, charts.grid, cards);
+  update(root, title, failure, health, cards, charts.grid);
 
   async function load() {
     const overview = await get("overview");

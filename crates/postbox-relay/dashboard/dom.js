@@ -92,6 +92,22 @@ export function table(columns, rows) {
 }
 
 /**
+ * Like `table`, but without the optional columns that are empty, "0" or "–" in every row.
+ * @param {string[]} columns A name that ends with `?` is that of an optional column.
+ * @param {Child[][]} rows
+ */
+export function compactTable(columns, rows) {
+  /** @param {number} n */
+  const hasValue = (n) => rows.some((row) => row[n] && row[n] !== "0" && row[n] !== "–");
+  const shown = [...columns.keys()].filter((n) => !columns[n].endsWith("?") || hasValue(n));
+
+  return table(
+    shown.map((n) => columns[n].replace("?", "")),
+    rows.map((row) => shown.map((n) => row[n])),
+  );
+}
+
+/**
  * @param {string} label
  * @param {HTMLElement} control
  */

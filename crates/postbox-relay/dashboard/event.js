@@ -3,6 +3,7 @@
 import { operationButton, verbsFor } from "./actions.js";
 import { asFailure, get, poll } from "./api.js";
 import { badge, card, empty, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
+import { isHandedOver } from "./event-table.js";
 import { eventType, indentJson, number, time } from "./format.js";
 
 /** @type {Record<string, string>} */
@@ -25,6 +26,7 @@ const CONSUMER_STATES = {
   pending: "Not applied yet",
   early: "Waiting for an event with a lower aggregate_seq",
   applied: "Applied",
+  ignored: "Ignored: the consumer does not handle this type",
 };
 const FINAL_STATES = ["published", "ignored", "skipped", "applied"];
 
@@ -72,6 +74,17 @@ function timeline(session, { event_id, written_at, due_at, failures }, trace) {
   return h("section", "card", h("header", "", title, h("div", "tools", ...buttons)), list);
 }
 
+/**
+ * The consumers first. A stream that has only passed the event on to their queues has nothing to add.
+ * @param {Session} session
+ * @param {Trace[]} traces
+ */
+function shownTraces(session, traces) {
+  const ofConsumers = traces.filter(({ stream }) => session.consumers.includes(stream));
+  const ofStreams = traces.filter((trace) => !ofConsumers.includes(trace));
+  return [...ofConsumers, ...ofStreams.filter((trace) => ofConsumers.length === 0 || !isHandedOver(session, trace))];
+}
+
 /** @param {[string, Child][]} pairs */
 function definitions(pairs) {
   return h("dl", "", ...pairs.flatMap(([name, value]) => (value ? [h("dt", "", name), h("dd", "", value)] : [])));
@@ -83,6 +96,7 @@ function attributes(event) {
   return definitions([
     ["Event id", h("code", "", event.event_id)],
     ["Aggregate", event.aggregate_type && searchLink({ aggregate }, aggregate)],
+    ["Written", time(event.written_at)],
     ["Sequence", event.aggregate_seq?.toString()],
     ["Destination", event.destination],
     ["Content type", event.content_type],
@@ -110,7 +124,7 @@ function payload(session, { payload: text, payload_base64, payload_bytes, payloa
   const size = `${number(payload_bytes)} bytes`;
   if (payload_hidden && session.shows_payloads)
     return [hint(`too large to show (${size}). Use \`postbox events show\`.`)];
-  if (payload_hidden) return [hint(`hidden (${size}). Set \`dashboard.payloads = true\` to show payloads.`)];
+  if (payload_hidden) return [hint(`hidden (${size}). To show payloads, run \`postbox dashboard --payloads\`.`)];
   if (text === null) return [hint(`${size} of binary data, as base64.`), h("pre", "", payload_base64)];
   return [h("pre", "", indentJson(text))];
 }
@@ -148,7 +162,7 @@ export function showEvent({ root, session, signal }, id) {
     update(title, heading(eventType(event.event_type)));
     update(
       body,
-      h("div", "stack", ...event.streams.map((trace) => timeline(session, event, trace))),
+      h("div", "stack", ...shownTraces(session, event.streams).map((trace) => timeline(session, event, trace))),
       h("div", "stack", ...content),
     );
   }

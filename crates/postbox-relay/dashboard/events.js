@@ -2,8 +2,9 @@
 
 import { operationButton, verbsFor } from "./actions.js";
 import { get, poll } from "./api.js";
-import { badge, empty, errorBox, field, h, heading, hint, searchLink, table, update } from "./dom.js";
-import { eventType, streamLabel, time } from "./format.js";
+import { badge, empty, errorBox, field, h, heading, hint, searchLink, update } from "./dom.js";
+import { eventTable, groupByEvent } from "./event-table.js";
+import { filterText, streamLabel } from "./format.js";
 import { tenantOf } from "./tenant.js";
 
 const STREAM_STATES = ["pending", "published", "retry", "waiting", "delayed", "dead", "replay", "discarded", "skipped"];
@@ -42,7 +43,7 @@ function filterForm(parameters, session) {
   const states = [...(streams.length ? STREAM_STATES : []), ...(consumers.length ? CONSUMER_STATES : [])];
   const choices = [
     { name: "state", label: "State", known: states },
-    { name: "stream", label: streamLabel(session), known: [...streams, ...consumers] },
+    { name: "stream", label: streamLabel(session), known: [...consumers, ...streams] },
   ];
   const selects = choices.map(({ name, label, known }) => {
     const value = take(name);
@@ -53,7 +54,7 @@ function filterForm(parameters, session) {
   });
   const chips = rest.map(([name, value]) => {
     const without = [...parameters].filter(([key, text]) => key !== name || text !== value);
-    return h("code", "", `${name}: ${value} `, searchLink(new URLSearchParams(without), "remove"));
+    return h("code", "", `${filterText(session, [name, value])} `, searchLink(new URLSearchParams(without), "remove"));
   });
   const buttons = h(
     "div",
@@ -87,27 +88,6 @@ function filterForm(parameters, session) {
     location.hash = target;
   };
   return form;
-}
-
-/** @param {Listed} event */
-function row(event) {
-  const { event_id, event_type, aggregate_type, aggregate_id, stream, state, attempts, written_at, due_at, error } = event;
-  const aggregate = `${aggregate_type}/${aggregate_id}`;
-  const id = h("span", "id", event_id);
-  return [
-    time(written_at),
-    h(
-      "a",
-      { href: `#/events/${encodeURIComponent(event_id)}`, className: "row-link" },
-      h("span", "cut", eventType(event_type)),
-      id,
-    ),
-    aggregate_type ? searchLink({ aggregate }, h("span", "cut", aggregate)) : "–",
-    stream || "–",
-    due_at ? h("span", "", badge(state), " until ", time(due_at)) : badge(state),
-    attempts ? String(attempts) : "",
-    error && h("span", { className: "cut wide", title: error }, error),
-  ];
 }
 
 /**
@@ -187,21 +167,17 @@ export function showEvents({ root, parameters, session, signal }) {
     if (wasLive && !isLive && hasLoaded) return; // frozen while the request was under way
     hasLoaded = true;
     const buttons = bulkButtons(session, selection, found);
-    const title = h(
-      "h2",
-      "",
-      has_more ? `Newest ${events.length} matches` : `${events.length} ${events.length === 1 ? "match" : "matches"}`,
-    );
+    const count = groupByEvent(events).length;
+    const title = h("h2", "", `${has_more ? "Newest " : ""}${count} ${count === 1 ? "match" : "matches"}`);
     const more =
       parameters.get("limit") === LIMIT_MAX
         ? hint("set Until to see older events.")
         : searchLink(new URLSearchParams([...selection, ["limit", LIMIT_MAX]]), "Show more");
     const none = noEvents(session, selection.size > 0, hasOutbox);
     const when = hasOutbox ? (hasQueue ? "Written or received" : "Written") : "Received";
-    const columns = [when, "Event", "Aggregate", streamLabel(session), "State", "#Failures", "Last error"];
     const list = [
       h("header", "", title, h("div", "tools", ...buttons)),
-      table(columns, events.map(row)),
+      eventTable(session, found, when),
       has_more && h("footer", "", more),
     ];
     update(results, ...errors.map(errorBox), ...(events.length ? list : [none]));

@@ -48,7 +48,16 @@ export function eventType(name) {
  */
 export function streamLabel({ streams, consumers }) {
   if (consumers.length === 0) return "Stream";
-  return streams.length ? "Stream or consumer" : "Consumer";
+  return streams.length ? "Consumer or stream" : "Consumer";
+}
+
+/**
+ * A filter as text. The API's parameter `stream` also names consumers.
+ * @param {Session} session
+ * @param {string[]} filter
+ */
+export function filterText({ consumers }, [name, value]) {
+  return `${name === "stream" && consumers.includes(value) ? "consumer" : name}: ${value}`;
 }
 
 /**

@@ -1,15 +1,17 @@
-// The overview: health with its reasons, the charts, each stream's shards, and the consumers.
+// The overview: health with its reasons, the consumers, the charts, and each stream's shards.
 
 import { pauseButton } from "./actions.js";
 import { get, poll } from "./api.js";
 import { CONSUMER_MEASURES, MEASURES, PATH_MEASURES, timeline } from "./charts.js";
-import { badge, card, empty, errorBox, h, heading, hint, searchLink, table, update } from "./dom.js";
+import { badge, card, compactTable, empty, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
 import { ago, duration, number } from "./format.js";
 import { tenantOf } from "./tenant.js";
 
 export const HEALTH = { ok: "Healthy", warning: "Needs attention", failing: "Failing" };
-const HELD_STATES = /** @type {const} */ (["retry", "waiting", "delayed", "replay", "dead"]);
-export const QUEUE_STATES = /** @type {const} */ (["pending", "retry", "waiting", "early", "dead"]);
+const HELD_STATES = /** @type {const} */ (["retry", "waiting", "delayed", "replay"]);
+/** Dead events come first in every table, so that a phone shows them without scrolling. */
+export const QUEUE_STATES = /** @type {const} */ (["dead", "pending", "retry", "waiting", "early"]);
+export const QUEUE_COLUMNS = ["#Dead", "#Pending", "#Retry?", "#Waiting?", "#Early?"];
 
 /** @param {Problem} problem */
 export function problemRow({ severity, stream, code, message, hint: advice }) {
@@ -34,18 +36,11 @@ function needsReceiver({ from }) {
   return from !== "queue";
 }
 
-/**
- * @param {Session} session
- * @param {Overview} overview
- */
-function healthCard(session, { health, problems, streams, consumers }) {
-  const running = [
-    streams.length > 0 && tenantOf(session) === null && "every stream has a relay",
-    consumers.some(needsReceiver) && "every consumer of a broker has a receiver",
-  ].filter(Boolean);
+/** @param {Overview} overview */
+function healthCard({ health, problems }) {
   const details = problems.length
     ? h("ul", "problems", ...problems.map(problemRow))
-    : hint(`${running.length ? `${running.join(", ")}, and ` : ""}no event is late, failing or dead.`);
+    : hint("no event is late, failing or dead.");
   return h("section", `card health ${health}`, h("h2", "", HEALTH[health]), details);
 }
 
@@ -87,28 +82,21 @@ function streamCard(session, { name, source, sink, paused, shards }) {
   /** @param {Shard} shard */
   const row = (shard) => [
     String(shard.shard),
-    shard.owner ?? vacancy(session, shard),
-    duration(shard.oldest_unpublished_s),
+    h("span", "cut", shard.owner ?? vacancy(session, shard)),
+    countLink(name, "dead", shard.dead),
     (shard.pending_is_estimate ? "about " : "") + number(shard.pending),
     ...HELD_STATES.map((state) => countLink(name, state, shard[state])),
+    duration(shard.oldest_unpublished_s),
     ago(shard.last_settled_s),
   ];
-  const columns = [
-    "Shard",
-    "Relay",
-    "#Lag",
-    "#Pending",
-    "#Retry",
-    "#Waiting",
-    "#Delayed",
-    "#Replay",
-    "#Dead",
-    "#Last progress",
-  ];
-  const route = sink ? `${source ? `from ${source} ` : ""}to ${sink}` : "not in this configuration";
+  const counts = ["#Dead?", "#Pending", "#Retry?", "#Waiting?", "#Delayed?", "#Replay?"];
+  const columns = ["Shard?", "Relay", ...counts, "#Lag", "#Last progress"];
+
+  const destination = session.queue_streams.includes(name) && session.consumers.length > 0 ? "the consumers" : sink;
+  const route = sink ? `${source ? `from ${source} ` : ""}to ${destination}` : "not in this configuration";
   const title = h("h2", "", `Stream ${name}`, h("span", "muted", route), paused && badge("warning", "paused"));
   const header = h("header", "", title, pauseButton(session, "stream", name, paused));
-  return h("section", "card", header, table(columns, shards.map(row)));
+  return h("section", "card", header, compactTable(columns, shards.map(row)));
 }
 
 /**
@@ -119,37 +107,24 @@ function consumersCard(session, consumers) {
   /** @param {Consumer} consumer */
   const row = (consumer) => {
     const { consumer: name, source, from, receiver, backlog, paused } = consumer;
-    const route = h("span", "muted", `from ${from}${source ? ` into ${source}` : ""}`);
-    const link = h("a", { href: `#/consumers/${encodeURIComponent(name)}` }, name);
+    const origin = [needsReceiver(consumer) && `from ${from}`, source && `in ${source}`].filter(Boolean).join(" ");
+    const link = h("a", { href: `#/consumers/${encodeURIComponent(name)}`, className: "cut" }, name);
     const alive = consumer.workers?.filter((worker) => worker.is_alive).length;
     return [
-      h("div", "consumer", link, route, paused && badge("warning", "paused")),
+      h("div", "consumer", link, origin && h("span", "muted", origin), paused && badge("warning", "paused")),
+      ...QUEUE_STATES.map((state) => countLink(name, state, consumer[state])),
+      consumer.lacks_worker ? badge("failing", "none") : String(alive ?? "–"),
+      duration(consumer.lag_s),
+      ago(consumer.last_applied_s),
       receiver ?? (needsReceiver(consumer) ? badge("failing", "no receiver") : "–"),
       backlog === null ? "–" : number(backlog),
-      duration(consumer.lag_s),
-      ...QUEUE_STATES.map((state) => countLink(name, state, consumer[state])),
       number(consumer.duplicates),
-      ago(consumer.last_applied_s),
-      consumer.lacks_worker ? badge("failing", "none") : String(alive ?? "–"),
       pauseButton(session, "consumer", name, paused),
     ];
   };
-  const columns = [
-    "Consumer",
-    "Receiver",
-    "#In broker",
-    "#Lag",
-    "#Pending",
-    "#Retry",
-    "#Waiting",
-    "#Early",
-    "#Dead",
-    "#Duplicates",
-    "#Last applied",
-    "#Workers",
-    "#Action",
-  ];
-  return card("Consumers", table(columns, consumers.map(row)));
+  const ofBroker = ["Receiver?", "#In broker?", "#Duplicates?"];
+  const columns = ["Consumer", ...QUEUE_COLUMNS, "#Workers", "#Lag", "#Last applied", ...ofBroker, "#Action"];
+  return card("Consumers", compactTable(columns, consumers.map(row)));
 }
 
 /** @param {Session} session */
@@ -164,25 +139,29 @@ export function showOverview({ root, session, signal }) {
   /** @returns {string} */
   const selected = () => stream.value;
   const charts = timeline(measuresOf(session), selected, signal);
-  const options = [...session.streams, ...session.consumers].map((name) => new Option(name));
+  const options = [...session.consumers, ...session.streams].map((name) => new Option(name));
   const stream = h(
     "select",
-    { ariaLabel: "Stream or consumer in the charts", onchange: charts.draw },
+    { ariaLabel: "Consumer or stream in the charts", onchange: charts.draw },
     new Option(session.consumers.length ? "Everything" : "All streams", ""),
     ...options,
   );
-  const [problem, health, cards] = [h("div", ""), h("div", "", h("p", "muted", "Loading…")), h("div", "stack")];
-  update(root, heading("Overview", options.length > 1 && stream, charts.range), problem, health, charts.grid, cards);
+  const problem = h("div", "");
+  const health = h("div", "", h("p", "muted", "Loading…"));
+  const consumers = h("div", "");
+  const streams = h("div", "stack");
+  const title = heading("Overview", options.length > 1 && stream, charts.range);
+  update(root, title, problem, health, consumers, charts.grid, streams);
 
   async function load() {
     const overview = await get("overview");
     const none = h("div", "card", noStreams(session, overview));
-    update(health, healthCard(session, overview));
+    update(health, healthCard(overview));
+    update(consumers, overview.consumers.length > 0 && consumersCard(session, overview.consumers));
     update(
-      cards,
+      streams,
       ...overview.streams.map((each) => streamCard(session, each)),
       hasStreams && overview.streams.length === 0 && none,
-      overview.consumers.length > 0 && consumersCard(session, overview.consumers),
     );
     await charts.load();
   }

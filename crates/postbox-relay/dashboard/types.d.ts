@@ -9,6 +9,7 @@ interface Session {
   shows_payloads: boolean;
   lists_only_stored_events: boolean;
   streams: string[];
+  queue_streams: string[];
   consumers: string[];
   has_tenants?: true;
   tenant?: string;
@@ -166,6 +167,13 @@ interface Listed extends EventSummary {
   error: string | null;
 }
 
+interface ConsumerState {
+  consumer: string;
+  state: string;
+  attempts: number;
+  error: string | null;
+}
+
 interface Trace {
   stream: string;
   state: string;
@@ -231,7 +239,7 @@ interface Responses {
   tenants: TenantSummary;
   overview: Overview;
   series: { points: Point[] };
-  events: { events: Listed[]; has_more: boolean; errors: Failure[] };
+  events: { events: Listed[]; consumer_states: Record<string, ConsumerState[]>; has_more: boolean; errors: Failure[] };
   [event: `events/${string}`]: EventDetail;
   "dead-letters": { groups: DeadGroup[]; is_truncated: boolean; errors: Failure[] };
   operations: { operations: Operation[]; errors: Failure[] };

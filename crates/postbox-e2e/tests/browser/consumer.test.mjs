@@ -22,6 +22,25 @@ scenario("the overview counts a consumer's failures, and leads to its hung handl
   await page.getByRole("heading", { name: "c1", exact: true }).waitFor();
 });
 
+scenario("an event has one row, with its state for the consumer", { path: "#/events" }, async (page) => {
+  await see(page, /^4 matches$/);
+  const states = await page.locator("tbody .deliveries").allTextContents();
+  assert.deepEqual(states.slice(1), ["deadbilling", "deadbilling", "appliedbilling"]);
+
+  await page.getByRole("link", { name: /^a1/ }).click();
+  await button(page, "Discard").click();
+  await see(page.getByRole("dialog"), "consumer: billing");
+  assert.equal(await page.getByText(/published/i).count(), 0);
+});
+
+scenario("a phone shows the dead events first", { viewport: { width: 375, height: 760 } }, async (page) => {
+  const heading = await page.getByRole("columnheader", { name: "Dead" }).boundingBox();
+  assert.ok(heading.x + heading.width < 375 && heading.y < 760, JSON.stringify(heading));
+
+  const titles = await page.locator("main h2").allTextContents();
+  assert.ok(titles.indexOf("Consumers") < titles.findIndex((title) => title.startsWith("Stream main")), `${titles}`);
+});
+
 const narrow = { path: "#/consumers/billing", viewport: { width: 375, height: 760 } };
 
 scenario("a consumer is paused from its page on a narrow screen", narrow, async (page) => {

@@ -2,19 +2,23 @@
 //! time of writing is its time of arrival, and its time of publishing is when a worker applied it.
 
 use super::resolve::state_sql;
-use crate::database::queue::{Queue, version};
+use crate::database::queue::Queue;
 use async_trait::async_trait;
 use postbox_db::internal::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::{Admin, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339};
 use postbox_db::internal::refused;
-use postbox_db::internal::sql::{ColumnKind, Dialect, Row, error_filter, header_filter, name_filter};
+use postbox_db::internal::sql::{ColumnKind, Row, error_filter, header_filter, name_filter};
 use postbox_engine::SourceError;
 use uuid::Uuid;
 
 /// A cell that `Dialect::micros` selected, in the format of RFC 3339.
-fn time(row: &Row, column: usize) -> Option<String> {
+pub(super) fn time(row: &Row, column: usize) -> Option<String> {
     row.micros(column).map(rfc3339)
+}
+
+fn parse_id(event_id: &str) -> Result<Uuid, SourceError> {
+    event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))
 }
 
 /// A payload is shown as JSON if it parses, whatever its content type.
@@ -54,12 +58,6 @@ impl Queue {
         let condition = conditions.join(" AND ");
         Ok(format!("{schema}.queue_event WHERE {condition}"))
     }
-
-    /// The event's UUID as a value.
-    fn event_sql(&self, event_id: &str) -> Result<String, SourceError> {
-        let id: Uuid = event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))?;
-        Ok(self.uuid_sql(id))
-    }
 }
 
 #[async_trait]
@@ -78,67 +76,8 @@ impl Admin for Queue {
         Box::pin(self.findings()).await.unwrap_or_else(failed)
     }
 
-    /// The inbox, which drops duplicates, has the id of each event that has arrived. An event that is there but no
-    /// longer in the queue counts as applied, unless it was ignored.
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
-        let schema = &self.schema;
-        let dialect = self.dialect;
-        let id = self.event_sql(event_id)?;
-        // `queue_applied` keeps the times of about the last day: one row per batch on PostgreSQL, and per event on
-        // MySQL.
-        let has_event = match dialect {
-            Dialect::Postgres => format!("{id} = ANY (a.event_ids)"),
-            Dialect::MySql => format!("a.event_id = {id}"),
-        };
-        // The margin covers a row in the inbox that was renewed just after the event was applied.
-        let first_applied_at = format!(
-            "(SELECT a.applied_at
-              FROM {schema}.queue_applied a
-              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at - INTERVAL '1' MINUTE AND {has_event}
-              ORDER BY a.applied_at
-              LIMIT 1)"
-        );
-
-        // The queue is read last, because an event that arrives between the two statements must not look applied.
-        let mut read_inbox_then_queue = format!(
-            "SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL
-             FROM {schema}.inbox i
-             WHERE {ours} AND event_id = {id};
-             SELECT consumer, state, {received_at}, {applied_at}, attempts, error
-             FROM {schema}.queue_event
-             WHERE {ours} AND event_id = {id}",
-            accepted_at = dialect.micros("accepted_at"),
-            first_applied_at = dialect.micros(&first_applied_at),
-            received_at = dialect.micros("received_at"),
-            applied_at = dialect.micros("applied_at"),
-            ours = self.consumers_sql(None),
-        );
-        if self.version().await? >= version::DECLARATIONS {
-            read_inbox_then_queue += &format!(
-                "; SELECT consumer, 'ignored', {ignored_at}, NULL, 0, NULL
-                 FROM {schema}.queue_ignored
-                 WHERE {ours} AND event_id = {id}",
-                ignored_at = dialect.micros("ignored_at"),
-                ours = self.consumers_sql(None),
-            );
-        }
-
-        let rows = self.query("trace the event", read_inbox_then_queue).await?;
-        let trace = |row: &Row| Trace {
-            stream: row.text(0),
-            state: row.text(1),
-            written_at: time(row, 2).unwrap_or_default(),
-            sent_at: None,
-            published_at: time(row, 3),
-            relay: None,
-            attempts: row.int(4) as u32,
-            error: row.optional_string(5),
-            operator: None,
-        };
-
-        // A consumer's row from the queue comes last, and so overrides the inbox's `applied`.
-        let last_of = |name: &String| rows.iter().rfind(|row| row.text(0) == *name).map(trace);
-        Ok(self.consumers.iter().filter_map(last_of).collect())
+        self.trace_event(parse_id(event_id)?).await
     }
 
     async fn list_where(
@@ -177,7 +116,7 @@ impl Admin for Queue {
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
-        let id = self.event_sql(event_id)?;
+        let id = self.uuid_sql(parse_id(event_id)?);
         let read_event = format!(
             "SELECT event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, topic,
                {received_at}, {payload}

@@ -73,6 +73,7 @@ async fn session(State(app): State<Arc<App>>, Extension(access): Extension<Acces
         // A change log stores only the events that could not be sent at once, so a search finds no others.
         "lists_only_stored_events": settings.databases().iter().any(|database| database.is_change_log()),
         "streams": Vec::from_iter(settings.stream.keys()),
+        "queue_streams": Vec::from_iter(settings.stream.keys().filter(|name| settings.fills_queues(name))),
         "consumers": Vec::from_iter(settings.receive.keys()),
     });
 
@@ -109,14 +110,31 @@ async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Json
         // The extra event shows whether there are more.
         App::split_errors(service.list(&selection, &filter, limit + 1).await?, databases)
     };
-    let (mut events, errors) = app.query(search).await?;
+    let (mut events, mut errors) = app.query(search).await?;
 
     let has_more = events.len() > limit;
     events.truncate(limit);
     app.redact(events.iter_mut().flat_map(|event| &mut event.error));
 
     let due_times = app.query(async { Ok(service.due_times(&events).await) }).await?;
-    Ok(Json(json!({ "events": listed_json(&events, &due_times), "has_more": has_more, "errors": errors })))
+    let mut states = app.query(async { Ok(service.consumer_states(&events).await) }).await?;
+    app.redact(states.value.values_mut().flatten().flat_map(|trace| &mut trace.error));
+    // A queue that has failed the search would be reported twice.
+    if errors.is_empty() {
+        errors.extend(states.errors.into_iter().map(ApiError::from));
+    }
+
+    Ok(Json(json!({
+        "events": listed_json(&events, &due_times),
+        "consumer_states": Value::from_iter(states.value.iter().map(|(id, traces)| (id, states_json(traces)))),
+        "has_more": has_more,
+        "errors": errors,
+    })))
+}
+
+fn states_json(traces: &[Trace]) -> Value {
+    let object = |Trace { stream, state, attempts, error, .. }: &Trace| json!({ "consumer": stream, "state": state, "attempts": attempts, "error": error });
+    traces.iter().map(object).collect()
 }
 
 async fn event(State(app): State<Arc<App>>, Path(id): Path<String>, mut parameters: Parameters) -> JsonResult {

@@ -36,6 +36,7 @@ const ASSETS: &[(&str, &str, &str)] = &[
     asset!("tenants.js", SCRIPT),
     asset!("consumer.js", SCRIPT),
     asset!("events.js", SCRIPT),
+    asset!("event-table.js", SCRIPT),
     asset!("event.js", SCRIPT),
     asset!("dead-letters.js", SCRIPT),
     asset!("operations.js", SCRIPT),

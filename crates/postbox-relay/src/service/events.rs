@@ -15,6 +15,7 @@ use postbox_sources::acts::{Listed, Payload, Record, Selection, Shown};
 use postbox_sources::admin::{Admin, Attempt, Filter, Trace};
 use postbox_sources::internal::erasure::as_logged;
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 use uuid::Uuid;
 
 /// Everything that is known about one event.
@@ -114,6 +115,22 @@ impl Service {
             .query_each(databases, |admin| async move { Ok(admin.list_where(selection, filter, limit).await?) })
             .await;
         Ok(results.map(|results| merge_newest(results, limit, |event| &event.written_at)))
+    }
+
+    /// The state of each listed event for each consumer that has received it, by the event's id. It includes the consumers
+    /// that have applied or ignored the event, which a list does not.
+    pub(crate) async fn consumer_states(&self, events: &[Listed]) -> Partial<BTreeMap<String, Vec<Trace>>> {
+        let ids = Vec::from_iter(events.iter().filter_map(|event| event.event_id.parse().ok()));
+        let mut value = BTreeMap::<String, Vec<Trace>>::new();
+        let mut errors = Vec::new();
+
+        for database in self.settings.queues() {
+            match async { Ok::<_, Error>(self.queue(database)?.states(&ids).await?) }.await {
+                Ok(states) => states.into_iter().for_each(|(id, traces)| value.entry(id).or_default().extend(traces)),
+                Err(error) => errors.push(error.in_database(database)),
+            }
+        }
+        Partial { value, errors }
     }
 
     /// The newest admin operations.

@@ -16,6 +16,8 @@ use std::sync::{Arc, Mutex};
 
 on_both! {
     trace_shows_one_timeline
+    status_shows_the_consumer_first_and_only_what_is_in_use
+    the_dashboard_lists_each_events_state_for_its_consumer
     a_paused_consumer_receives_but_applies_nothing
 }
 
@@ -73,6 +75,58 @@ fn a_paused_consumer_receives_but_applies_nothing(server: Server) {
     assert_eq!(site.apply(1), "a1");
 }
 
+fn status_shows_the_consumer_first_and_only_what_is_in_use(server: Server) {
+    let site = QueueSite::direct(server, "lease = '1h'\nretry.attempts_max = 1");
+    let _relay = site.folder.relay(&[]);
+    let status = || site.folder.ok(&["status"]).stdout;
+    let headings = |text: &str| Vec::from_iter(text.lines().next().unwrap().split_whitespace()).join(" ");
+
+    site.deliver("a1");
+    site.apply(1);
+    site.take(1);
+    let healthy = status();
+    assert_eq!(headings(&healthy), "CONSUMER PENDING DEAD LAST APPLIED RECEIVED", "{healthy}");
+    for unused in ["RETRY", "DELAYED", "RETAINED", "hint"] {
+        assert!(!healthy.contains(unused), "{healthy}");
+    }
+
+    site.deliver("b1 b2");
+    site.fail(site.take(1), "no such customer");
+    site.take(1);
+    let blocked = status();
+    assert!(headings(&blocked).starts_with("CONSUMER PENDING DEAD WAITING"), "{blocked}");
+
+    site.folder.check(0, &["\nWARN  consumer billing: dead events: 1\n      hint: "]);
+    assert!(headings(&site.folder.ok(&["events", "list", "--consumer", "billing"]).stdout).contains("CONSUMER STATE"));
+}
+
+fn the_dashboard_lists_each_events_state_for_its_consumer(server: Server) {
+    let site = QueueSite::direct(server, "lease = '1h'\nretry.attempts_max = 1");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    site.apply(1);
+    site.deliver("b1 b2");
+    site.fail(site.take(1), "no such customer");
+    site.take(1);
+
+    let dashboard = site.folder.start(&["dashboard", "--listen", "127.0.0.1:0", "--payloads"]);
+    let line = dashboard.stderr.wait_for("dashboard: http://");
+    let api = |path: &str| get(line.split('/').nth(2).unwrap(), &format!("/api/v1/{path}")).2.parse::<Value>().unwrap();
+
+    for (event_type, state) in [("a1", "applied"), ("b1", "dead"), ("b2", "waiting")] {
+        let found = api(&format!("events?type={event_type}"));
+        let id = found["events"][0]["event_id"].as_str().unwrap();
+        let states = &found["consumer_states"][id];
+
+        assert_eq!(
+            [&states[0]["consumer"], &states[0]["state"], &states[1]],
+            [&json!("billing"), &json!(state), &json!(null)]
+        );
+        assert_documented("get", "events", 200, &found);
+        assert_eq!(api(&format!("events/{id}"))["payload_hidden"], false);
+    }
+}
+
 #[test]
 fn metrics_and_the_dashboard_show_a_dead_event() {
     let site = QueueSite::direct(Server::Postgres, "lease = '1h'\nretry.attempts_max = 1");
@@ -113,6 +167,8 @@ fn a_consumers_page_in_chromium_full_tier() {
     let keys = format!("lease = '1h'\n[dashboard]\nlisten = '127.0.0.1:0'\n{}", tokens());
     let site = QueueSite::direct(Server::Postgres, &keys);
     let relay = site.folder.leading_relay();
+    site.deliver("d1");
+    site.apply(1);
     for dead in ["a1", "b1"] {
         site.deliver(dead);
         // The worker's name is HTML, which the page must escape.

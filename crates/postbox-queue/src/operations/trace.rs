@@ -1,0 +1,107 @@
+//! Finds out what each consumer has done with an event.
+//!
+//! The inbox, which drops duplicates, has the id of each event that has arrived. An event that is there but no longer in the
+//! queue counts as applied, unless it was ignored.
+
+use super::admin::time;
+use crate::database::queue::{Queue, version};
+use postbox_db::internal::admin::Trace;
+use postbox_db::internal::sql::{Dialect, Row};
+use postbox_engine::SourceError;
+use std::collections::BTreeMap;
+use uuid::Uuid;
+
+impl Queue {
+    /// The event's state for each consumer that has received it, with the time at which it was applied.
+    pub(super) async fn trace_event(&self, event: Uuid) -> Result<Vec<Trace>, SourceError> {
+        let schema = &self.schema;
+        let id = self.uuid_sql(event);
+        // `queue_applied` keeps the times of about the last day: one row per batch on PostgreSQL, and per event on MySQL.
+        let has_event = match self.dialect {
+            Dialect::Postgres => format!("{id} = ANY (a.event_ids)"),
+            Dialect::MySql => format!("a.event_id = {id}"),
+        };
+        // The margin covers a row in the inbox that was renewed just after the event was applied.
+        let first_applied_at = format!(
+            "(SELECT a.applied_at
+              FROM {schema}.queue_applied a
+              WHERE a.consumer = i.consumer AND a.applied_at >= i.accepted_at - INTERVAL '1' MINUTE AND {has_event}
+              ORDER BY a.applied_at
+              LIMIT 1)"
+        );
+
+        let traces = self.read_traces(&[event], &self.dialect.micros(&first_applied_at)).await?;
+        Ok(traces.into_values().flatten().collect())
+    }
+
+    /// The states of several events, by their ids. It leaves out when they were applied, which is slow to find.
+    pub async fn states(&self, events: &[Uuid]) -> Result<BTreeMap<String, Vec<Trace>>, SourceError> {
+        if events.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        self.read_traces(events, "NULL").await
+    }
+
+    /// `first_applied_at` is an expression about the inbox's row `i`.
+    async fn read_traces(
+        &self,
+        events: &[Uuid],
+        first_applied_at: &str,
+    ) -> Result<BTreeMap<String, Vec<Trace>>, SourceError> {
+        let schema = &self.schema;
+        let dialect = self.dialect;
+        let event_id = self.uuid_text_sql("event_id");
+        let ids = Vec::from_iter(events.iter().map(|event| self.uuid_sql(*event))).join(", ");
+        let is_selected = format!("{} AND event_id IN ({ids})", self.consumers_sql(None));
+
+        // The queue is read last, because an event that arrives between the two statements must not look applied.
+        let mut read_inbox_then_queue = format!(
+            "SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL, {event_id}
+             FROM {schema}.inbox i
+             WHERE {is_selected};
+             SELECT consumer, state, {received_at}, {applied_at}, attempts, error, {event_id}
+             FROM {schema}.queue_event
+             WHERE {is_selected}",
+            accepted_at = dialect.micros("accepted_at"),
+            received_at = dialect.micros("received_at"),
+            applied_at = dialect.micros("applied_at"),
+        );
+        if self.version().await? >= version::DECLARATIONS {
+            read_inbox_then_queue += &format!(
+                "; SELECT consumer, 'ignored', {ignored_at}, NULL, 0, NULL, {event_id}
+                 FROM {schema}.queue_ignored
+                 WHERE {is_selected}",
+                ignored_at = dialect.micros("ignored_at"),
+            );
+        }
+        let rows = self.query("trace the events", read_inbox_then_queue).await?;
+
+        // A consumer's row from the queue comes later, and so replaces the inbox's `applied`.
+        let mut found = BTreeMap::<String, Vec<Trace>>::new();
+        for row in &rows {
+            let trace = trace(row);
+            let traces = found.entry(row.text(6)).or_default();
+            traces.retain(|earlier| earlier.stream != trace.stream);
+            traces.push(trace);
+        }
+
+        for traces in found.values_mut() {
+            traces.sort_by_key(|trace| self.consumers.iter().position(|name| *name == trace.stream));
+        }
+        Ok(found)
+    }
+}
+
+fn trace(row: &Row) -> Trace {
+    Trace {
+        stream: row.text(0),
+        state: row.text(1),
+        written_at: time(row, 2).unwrap_or_default(),
+        sent_at: None,
+        published_at: time(row, 3),
+        relay: None,
+        attempts: row.int(4) as u32,
+        error: row.optional_string(5),
+        operator: None,
+    }
+}
