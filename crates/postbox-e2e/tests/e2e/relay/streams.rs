@@ -201,10 +201,11 @@ fn commands_find_the_database_of_a_stream_and_of_an_event() {
     let listed = folder.json(&["events", "list", "--json"]);
     assert_eq!([&listed[0]["stream"], &listed[1]["stream"]], ["invoices", "main"], "the newest first");
 
-    folder.run(&["events", "discard", lost.trim(), "--yes"]).failed_with(2, &["--stream", "invoices, main"]);
+    folder.run(&["events", "discard", "--state", "dead", "--yes"]).failed_with(2, &["--stream", "invoices, main"]);
     let across_databases = ["events", "replay", lost.trim(), "--stream", "main", "--to", "invoices", "--yes"];
     folder.run(&across_databases).failed_with(2, &["invoices reads another database", "--to"]);
-    folder.ok(&["events", "discard", lost.trim(), "--stream", "invoices", "--yes"]);
+    // Only one database has this event, so its id says where the discard applies.
+    folder.ok(&["events", "discard", lost.trim(), "--yes"]);
     assert_eq!(state(&lost), "discarded");
     assert_eq!(folder.json(&["events", "log", "--json"])[0]["stream"], "invoices");
 
