@@ -5,6 +5,7 @@ pub use crate::event::{block_last, is_blocked, parts_of};
 pub use crate::last_term::{LastTerm, last_terms};
 pub use crate::log_source::with_write_pause;
 pub use crate::meter::{is_retention_deferred, is_retention_done, note_retention_done};
+pub use crate::outage_log::OutageLog;
 pub use crate::poison::for_short_terms;
 pub use crate::route::encoder::{Encoder, Encoding, with_encoder};
 pub use crate::route::envelope::CREATED_AT_HEADER;

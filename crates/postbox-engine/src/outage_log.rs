@@ -9,11 +9,11 @@ const REMINDER_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The error that was logged last, and when.
 #[derive(Default)]
-pub(crate) struct OutageLog(Option<(String, Instant)>);
+pub struct OutageLog(Option<(String, Instant)>);
 
 impl OutageLog {
     /// The text to log for a failed attempt, if any.
-    pub(crate) fn text_for(&mut self, error: &impl ToString) -> Option<String> {
+    pub fn text_for(&mut self, error: &impl ToString) -> Option<String> {
         let error = error.to_string();
         let text = match &self.0 {
             Some((last, at)) if *last == error && at.elapsed() < REMINDER_INTERVAL => return None,
@@ -26,7 +26,7 @@ impl OutageLog {
     }
 
     /// After a success, the same error is a new outage.
-    pub(crate) fn recovered(&mut self) {
+    pub fn recovered(&mut self) {
         self.0 = None;
     }
 }

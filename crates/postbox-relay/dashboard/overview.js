@@ -18,6 +18,7 @@ export function problemRow({ severity, stream, code, message, hint: advice }) {
   const link =
     (code === "dead" && h("a", { href: "#/dead-letters" }, "Show dead letters")) ||
     (code === "retry" && searchLink({ state: "retry", stream: stream ?? "" }, "Show failing events")) ||
+    (["unhandled", "aside"].includes(code) && searchLink({ state: "retry", stream: stream ?? "" }, "Show events")) ||
     (code === "early" && searchLink({ state: "early", stream: stream ?? "" }, "Show early events"));
   return h(
     "li",

@@ -17,6 +17,7 @@ use crate::monitor::{self, Monitor};
 use crate::service::Service;
 use crate::streams::{self, NamedStream};
 use crate::tenants::Tenants;
+use postbox_engine::internal::OutageLog;
 use postbox_engine::{SourceError, Stopped, StreamCounters};
 use postbox_queue::internal::Receiver;
 use std::sync::Arc;
@@ -263,6 +264,7 @@ async fn supervise(
 ) -> Result<Stopped, SourceError> {
     let backoff_max = if startup.always_retries { BACKOFF_MAX_WITH_APPLICATION } else { BACKOFF_MAX };
     let mut backoff = Duration::from_secs(1);
+    let mut outage_log = OutageLog::default();
 
     loop {
         // An error means that the sender was dropped, which also stops the stream.
@@ -273,10 +275,9 @@ async fn supervise(
             Err(error) => with_causes(&error),
         };
 
-        tracing::error!(
-            stream = %name, %error, again = ?backoff,
-            "the database refused the stream, retrying; other streams continue"
-        );
+        if let Some(error) = outage_log.text_for(&error) {
+            tracing::error!(stream = %name, %error, "the database refused the stream, retrying; other streams continue");
+        }
         tokio::select! {
             biased; // a stop signal wins over the next try
             _ = stopped.wait_for(|stop| *stop) => return Ok(Stopped::Clean),

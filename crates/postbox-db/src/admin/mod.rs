@@ -22,7 +22,7 @@ pub use types::{
 /// The two ways to end the wait of a copy's relays and workers. It has a placeholder, so that nobody deletes a
 /// database's events by pasting it.
 pub const COPY_HINT: &str = "if this database replaces the original, run `postbox rebase`; if it is for staging, \
-     delete what it has inherited with `postbox reset-copy DATABASE`";
+     delete all its events with `postbox reset-copy DATABASE`, where DATABASE is its name";
 
 /// Times in RFC 3339 format, by event id.
 pub type DueTimes = std::collections::HashMap<String, String>;

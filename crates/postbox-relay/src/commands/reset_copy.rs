@@ -8,8 +8,9 @@ use crate::service::{ResetRequest, Service};
 use crate::{console, escape, identity};
 use postbox_sources::internal::copies::Inherited;
 
-const WARNING: &str = "These events will never be delivered from this database, and this cannot be undone. If the \
-     database replaces the original, as after a restore, run `postbox rebase` instead.";
+const WARNING: &str = "This includes the events that were written after the copy was made. None of them will be delivered \
+     from this database, and this cannot be undone. If the database replaces the original, as after a restore, run \
+     `postbox rebase` instead.";
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\

@@ -9,7 +9,9 @@ use crate::config::show_duration;
 use crate::failure::Failure;
 use crate::service::{Consumer, Partial, Service, ShardStatus};
 use crate::{console, escape};
+use postbox_engine::internal::split_hint;
 use postbox_sources::admin::Pause;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 #[derive(Clone, Debug, clap::Args)]
@@ -83,8 +85,18 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         Some(status) => sections.push(Box::pin(streams::section(&status)).await),
     }
 
-    print(&sections.join("\n"))?;
+    print(&without_repeated_hints(&sections.join("\n")))?;
     report_errors(errors)
+}
+
+/// One cause can stop several consumers and streams. Only the first of their lines keeps the hint.
+fn without_repeated_hints(text: &str) -> String {
+    let mut seen = BTreeSet::new();
+    let shorten = |line| match split_hint(line) {
+        (problem, Some(hint)) if !seen.insert(hint) => format!("{problem}\n"),
+        _ => format!("{line}\n"),
+    };
+    text.lines().map(shorten).collect()
 }
 
 fn describe_pause(name: &str, pause: &Pause) -> String {
@@ -97,4 +109,13 @@ fn describe_pause(name: &str, pause: &Pause) -> String {
 fn age(age: Option<Duration>) -> String {
     let Some(age) = age else { return "-".into() };
     show_duration(if age < Duration::from_secs(1) { age } else { Duration::from_secs(age.as_secs()) })
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn a_hint_is_printed_once() {
+        let text = "a: copy; hint: reset\nb: copy; hint: reset\n\nb: dead; hint: list\n";
+        assert_eq!(super::without_repeated_hints(text), "a: copy; hint: reset\nb: copy\n\nb: dead; hint: list\n");
+    }
 }

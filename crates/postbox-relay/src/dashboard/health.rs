@@ -147,8 +147,13 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
     if status.dead > 0 {
         add(Warning, "dead", format!("Events that are dead: {}", status.dead), "fix the cause, then retry or discard");
     }
-    if status.retry > 0 {
-        add(Warning, "retry", format!("Events that are failing: {}", status.retry), "workers retry with a backoff");
+    if consumer.failing() > 0 {
+        add(
+            Warning,
+            "retry",
+            format!("Events that are failing: {}", consumer.failing()),
+            "workers retry with a backoff",
+        );
     }
     if status.early > 0 {
         add(

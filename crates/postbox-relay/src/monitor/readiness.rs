@@ -8,6 +8,7 @@ use super::consumers;
 use super::diagnosis::{Problem, Sample};
 use super::reason::Reason;
 use super::state::{CHECK_INTERVAL, Monitor, MonitoredStream, Observations, locked};
+use postbox_engine::internal::split_hint;
 use postbox_engine::{Closed, Snapshot};
 use postbox_sources::admin::StreamStatus;
 use std::collections::BTreeMap;
@@ -99,6 +100,8 @@ pub(super) fn log_changes(before: &[Reason], now: &[Reason]) {
 
     for reason in now.iter().filter(|reason| absent_from(before, reason) || has_new_fix(reason)) {
         let Reason { stream, what, mend, .. } = reason;
+        // `mend` has the hint.
+        let what = split_hint(what).0;
         tracing::warn!(%stream, reason = reason.reason, %what, %mend, "not ready: {}", reason.means);
     }
     for reason in before.iter().filter(|reason| absent_from(now, reason)) {

@@ -37,6 +37,12 @@ impl Consumer<'_> {
         self.needs_receiver && self.status.receiver.is_none()
     }
 
+    /// The events whose handler has failed, and that will be retried. The state `retry` also has those without a handler.
+    pub(crate) fn failing(&self) -> u64 {
+        let unhandled = self.status.work.as_ref().map_or(0, |work| work.unhandled);
+        self.status.retry.saturating_sub(unhandled)
+    }
+
     /// The form that `postbox status --json` and the API share.
     pub(crate) fn to_json(&self) -> Value {
         let status = &self.status;
@@ -227,10 +233,10 @@ fn check_consumer_progress(checked: &Consumer<'_>) -> Vec<Finding> {
         remedy: Some("the receiver keeps trying, and this report ends with its next success".into()),
     });
 
-    let counts = [("dead", dead), ("early", early)].into_iter().filter(|(_, count)| **count > 0);
-    let warnings = counts.map(|(state, count)| Finding {
+    let counts = [("dead", "dead", *dead), ("failing", "retry", checked.failing()), ("early", "early", *early)];
+    let warnings = counts.into_iter().filter(|(.., count)| *count > 0).map(|(adjective, state, count)| Finding {
         ok: true,
-        what: format!("warning: consumer {consumer}: {state} events: {count}"),
+        what: format!("warning: consumer {consumer}: {adjective} events: {count}"),
         remedy: Some(format!("run `postbox events list --consumer {consumer} --state {state}`")),
     });
 

@@ -17,6 +17,7 @@ use std::sync::{Arc, Mutex};
 on_both! {
     trace_shows_one_timeline
     status_shows_the_consumer_first_and_only_what_is_in_use
+    status_and_check_lead_to_a_failing_handlers_error
     the_dashboard_lists_each_events_state_for_its_consumer
     a_paused_consumer_receives_but_applies_nothing
 }
@@ -98,6 +99,21 @@ fn status_shows_the_consumer_first_and_only_what_is_in_use(server: Server) {
 
     site.folder.check(0, &["\nWARN  consumer billing: dead events: 1\n      hint: "]);
     assert!(headings(&site.folder.ok(&["events", "list", "--consumer", "billing"]).stdout).contains("CONSUMER STATE"));
+}
+
+fn status_and_check_lead_to_a_failing_handlers_error(server: Server) {
+    let site = QueueSite::direct(server, "lease = '1h'\nretry.base = '1h'\nretry.pause_max = '1h'");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    site.fail(site.take(1), "no such customer");
+    site.take(1);
+
+    for command in ["status", "check"] {
+        let report = site.folder.ok(&[command]).stdout;
+        let hinted = report.split("hint: run `postbox ").nth(1).unwrap().split('`').next().unwrap();
+        let listed = site.folder.ok(&Vec::from_iter(hinted.split(' '))).stdout;
+        assert!(report.contains("failing") && listed.contains("no such customer"), "{report}{listed}");
+    }
 }
 
 fn the_dashboard_lists_each_events_state_for_its_consumer(server: Server) {

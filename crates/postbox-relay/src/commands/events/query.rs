@@ -62,6 +62,9 @@ pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failu
         // A failed database may have matching events, so its error replaces the notice.
         outcome?;
         console::notice("no matching event");
+        if selection.stream.as_ref().is_some_and(|name| service.settings.receive.contains_key(name)) {
+            console::notice("a consumer's applied events are not listed; `postbox trace EVENT_ID` shows one of them");
+        }
         return Ok(());
     }
     if events.len() == args.limit {

@@ -92,6 +92,7 @@ fn remarks(consumer: &Consumer<'_>) -> Vec<String> {
         status.stall.as_deref().map(escape::line),
         consumer.lacks_receiver().then(|| "no receiver is running; hint: run `postbox receive`".into()),
         (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
+        (consumer.failing() > 0).then(|| format!("events are failing, and will be retried; {}", list("retry"))),
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
     ];
 

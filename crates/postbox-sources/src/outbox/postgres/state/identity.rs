@@ -180,7 +180,7 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
     }
 }
 
-const ALL_WAIT: &str = "nothing is lost while the relays wait, as do the workers of an up-to-date queue in this schema";
+const ALL_WAIT: &str = "nothing is lost while the relays wait. The workers wait too, unless their queue is out of date";
 
 /// Explains to the operator why the stored identity is not that of this database, if it is not.
 fn mismatch_reason(newest: NewestCursor, system_id: i64) -> Option<String> {
