@@ -276,7 +276,10 @@ async fn supervise(
         };
 
         if let Some(error) = outage_log.text_for(&error) {
-            tracing::error!(stream = %name, %error, "the database refused the stream, retrying; other streams continue");
+            tracing::error!(
+                stream = %name, %error, again = ?backoff,
+                "the database refused the stream, retrying; other streams continue"
+            );
         }
         tokio::select! {
             biased; // a stop signal wins over the next try
