@@ -133,7 +133,14 @@ async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Json
 }
 
 fn states_json(traces: &[Trace]) -> Value {
-    let object = |Trace { stream, state, attempts, error, .. }: &Trace| json!({ "consumer": stream, "state": state, "attempts": attempts, "error": error });
+    let object = |trace: &Trace| {
+        json!({
+            "consumer": trace.stream,
+            "state": trace.state,
+            "attempts": trace.attempts,
+            "error": trace.error,
+        })
+    };
     traces.iter().map(object).collect()
 }
 
