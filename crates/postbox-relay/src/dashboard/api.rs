@@ -9,12 +9,11 @@ use super::guard::Access;
 use super::parameters::Parameters;
 use super::scope::{Scope, Scopes};
 use super::{App, operations, sampler, summary};
-use crate::service::Partial;
-use crate::service::listed_json;
+use crate::service::{Partial, Service, listed_json};
 use axum::extract::{Path, State};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
-use postbox_sources::acts::Payload;
+use postbox_sources::acts::{Listed, Payload};
 use postbox_sources::admin::Trace;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -117,19 +116,37 @@ async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> Json
     app.redact(events.iter_mut().flat_map(|event| &mut event.error));
 
     let due_times = app.query(async { Ok(service.due_times(&events).await) }).await?;
-    let mut states = app.query(async { Ok(service.consumer_states(&events).await) }).await?;
-    app.redact(states.value.values_mut().flatten().flat_map(|trace| &mut trace.error));
+    let (states, queue_errors) = consumer_states(&app, &service, &events).await;
     // A queue that has failed the search would be reported twice.
     if errors.is_empty() {
-        errors.extend(states.errors.into_iter().map(ApiError::from));
+        errors = queue_errors;
     }
 
     Ok(Json(json!({
         "events": listed_json(&events, &due_times),
-        "consumer_states": Value::from_iter(states.value.iter().map(|(id, traces)| (id, states_json(traces)))),
+        "consumer_states": states,
         "has_more": has_more,
         "errors": errors,
     })))
+}
+
+/// The consumers' states by event id, and the errors of the queues. The events are useful without these states, so a queue
+/// that does not answer cannot fail the search.
+async fn consumer_states(app: &App, service: &Service, events: &[Listed]) -> (Value, Vec<ApiError>) {
+    let mut states = match app.query(async { Ok(service.consumer_states(events).await) }).await {
+        Ok(states) => states,
+        Err(mut error) => {
+            error.error = format!("the consumers' states are missing, because {}", error.error);
+            // The timeout's own hint is about the search, which has succeeded.
+            error.hint = None;
+            return (json!({}), vec![error]);
+        }
+    };
+    app.redact(states.value.values_mut().flatten().flat_map(|trace| &mut trace.error));
+
+    let by_event = Value::from_iter(states.value.iter().map(|(id, traces)| (id, states_json(traces))));
+    let errors = Vec::from_iter(states.errors.into_iter().map(ApiError::from));
+    (by_event, errors)
 }
 
 fn states_json(traces: &[Trace]) -> Value {

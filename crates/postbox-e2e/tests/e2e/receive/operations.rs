@@ -144,6 +144,28 @@ fn the_dashboard_lists_each_events_state_for_its_consumer(server: Server) {
 }
 
 #[test]
+fn a_queue_that_does_not_answer_does_not_fail_the_search_of_a_stream() {
+    let site = QueueSite::direct(Server::Postgres, "[dashboard]\nquery_timeout = '1s'");
+    let relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    drop(relay);
+
+    let dashboard = site.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let line = dashboard.stderr.wait_for("dashboard: http://");
+
+    // A prepared transaction keeps its lock after the session has ended.
+    site.sql(&format!("BEGIN; LOCK postbox.queue_event; PREPARE TRANSACTION '{}'", site.database));
+    let (status, _, body) = get(line.split('/').nth(2).unwrap(), "/api/v1/events?stream=main");
+    site.sql(&format!("COMMIT PREPARED '{}'", site.database));
+
+    assert_eq!(status, 200, "{body}");
+    let found = body.parse::<Value>().unwrap();
+    assert_eq!(found["events"][0]["event_type"], "a1");
+    assert_eq!(found["errors"].as_array().unwrap().len(), 1, "{found}");
+    assert_documented("get", "events", 200, &found);
+}
+
+#[test]
 fn metrics_and_the_dashboard_show_a_dead_event() {
     let site = QueueSite::direct(Server::Postgres, "lease = '1h'\nretry.attempts_max = 1");
     let relay = site.folder.relay(&[]);
