@@ -58,6 +58,7 @@ pub(crate) use setup::SetupStep;
 pub(crate) use sources::{Partial, Service};
 pub(crate) use status::{ShardStatus, Status};
 pub(crate) use survey::{TenantState, TenantStatus, check_tenants, survey};
+pub(crate) use takeover::Poolers;
 pub(crate) use tenant_poolers::check_tenant_poolers;
 pub(crate) use tenants::{Listing, Tenant};
 pub(crate) use timers::{due_time_in, listed_json};

@@ -6,7 +6,7 @@
 use super::destinations::Destinations;
 use super::error::Error;
 use super::sources::{Partial, Service};
-use super::takeover;
+use super::takeover::{self, Poolers};
 use crate::config::Database;
 use postbox_sources::admin::{Activity, Finding, Pause, SlotStatus, StreamStatus};
 use postbox_sources::internal::{HeldLease, LeaseReport};
@@ -46,9 +46,9 @@ impl ShardStatus<'_> {
     }
 
     /// Like `standby_waits`, but without the wait that is normal behind a pooler. `postbox check` explains that one.
-    pub(crate) async fn unexpected_standby_wait(&self) -> Option<String> {
+    pub(crate) async fn unexpected_standby_wait(&self, poolers: &mut Poolers) -> Option<String> {
         let lease = self.lease.as_ref()?;
-        if takeover::is_normal_behind_pooler(lease) && takeover::is_behind_pooler(self.database).await {
+        if takeover::is_normal_behind_pooler(lease) && poolers.is_in_front_of(self.database).await {
             return None;
         }
         takeover::standby_waits(lease)

@@ -6,6 +6,7 @@
 use crate::config::{Database, show_duration};
 use postbox_db::internal::sql::{Connection, Purpose, Server};
 use postbox_sources::internal::{HeldLease, Takeover};
+use std::collections::hash_map::{Entry, HashMap};
 use std::time::Duration;
 
 /// The lease does not say which of the causes applies. The grant restores PostgreSQL's default.
@@ -29,8 +30,21 @@ pub(super) fn is_normal_behind_pooler(lease: &HeldLease) -> bool {
     matches!(lease.takeover, Takeover::Unannounced) && !is_overdue(lease)
 }
 
+/// Remembers which databases are behind a pooler, by name, because each answer costs a connection.
+#[derive(Default)]
+pub(crate) struct Poolers(HashMap<Option<String>, bool>);
+
+impl Poolers {
+    pub(super) async fn is_in_front_of(&mut self, database: Database<'_>) -> bool {
+        match self.0.entry(database.name.map(String::from)) {
+            Entry::Occupied(known) => *known.get(),
+            Entry::Vacant(unknown) => *unknown.insert(is_behind_pooler(database).await),
+        }
+    }
+}
+
 /// False if that is unknown.
-pub(super) async fn is_behind_pooler(database: Database<'_>) -> bool {
+async fn is_behind_pooler(database: Database<'_>) -> bool {
     let Ok(server) = Server::new(&database.location()) else { return false };
     Connection::open(&server, Purpose::Admin, None).await.is_ok_and(|connection| connection.is_shared)
 }

@@ -7,7 +7,7 @@ use super::{age, describe_pause};
 use crate::commands::output::compact_table;
 use crate::config::{DeadName, show_duration};
 use crate::escape;
-use crate::service::{ShardStatus, Status};
+use crate::service::{Poolers, ShardStatus, Status};
 use postbox_sources::admin::{SlotStatus, StreamStatus};
 use std::time::Duration;
 
@@ -35,8 +35,9 @@ pub(super) async fn section(status: &Status<'_>) -> String {
     let rows = Vec::from_iter(status.shards.iter().map(row));
     let mut text = compact_table(&COLUMNS, &["STREAM", "RELAY", "PENDING"], &rows);
 
+    let mut poolers = Poolers::default();
     for shard in &status.shards {
-        text.extend(remarks(shard).await);
+        text.extend(remarks(shard, &mut poolers).await);
     }
     for stream in &status.unstarted {
         text += &format!("{stream}: no relay has started this stream yet; hint: run `postbox check`\n");
@@ -73,7 +74,7 @@ fn name(status: &StreamStatus) -> String {
 }
 
 /// The lines below the table.
-async fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
+async fn remarks(shard: &ShardStatus<'_>, poolers: &mut Poolers) -> Vec<String> {
     let ShardStatus { database, status, slot, pause, stall, .. } = shard;
     let name = name(status);
     let stream = &status.stream;
@@ -118,7 +119,7 @@ async fn remarks(shard: &ShardStatus<'_>) -> Vec<String> {
         .map(|pause| format!("{stream}: {}\n", describe_pause(stream, pause)));
 
     // This explains why a standby could not take over before the lease expires.
-    let standby = shard.unexpected_standby_wait().await.map(|cause| format!("{name}: {cause}\n"));
+    let standby = shard.unexpected_standby_wait(poolers).await.map(|cause| format!("{name}: {cause}\n"));
     let conflict = shard.destinations.conflict.as_ref();
     let conflict = conflict.map(|(conflict, hint)| escape::line(&format!("{stream}: {conflict}; hint: {hint}")) + "\n");
 
