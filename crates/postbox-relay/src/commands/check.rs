@@ -54,11 +54,17 @@ fn conclude(problems: usize, is_misconfigured: bool) -> Result<(), Failure> {
 /// A finding's line with one label, and a line for each of its hints.
 fn line(finding: &Finding) -> String {
     let warning = without_warning_label(&finding.what).filter(|_| finding.ok);
-    let (label, (what, own_hint)) = match &warning {
-        Some(warning) => ("WARN", split_hint(warning)),
+    let label = match &warning {
+        Some(_) => "WARN",
+        None if finding.ok => "ok",
+        None => "FAIL",
+    };
+
+    let (what, own_hint) = match &warning {
+        Some(warning) => split_hint(warning),
         // A finding that passes may quote an event, so its text stays whole.
-        None if finding.ok => ("ok", (finding.what.as_str(), None)),
-        None => ("FAIL", split_hint(&finding.what)),
+        None if finding.ok => (finding.what.as_str(), None),
+        None => split_hint(&finding.what),
     };
 
     let mut text = format!("{label:4}  {}\n", escape::line(what));

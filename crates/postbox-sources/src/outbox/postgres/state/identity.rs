@@ -180,7 +180,8 @@ async fn system_id(session: &Session) -> Result<i64, SourceError> {
     }
 }
 
-const ALL_WAIT: &str = "nothing is lost while the relays wait. The workers wait too, unless their queue is out of date";
+const ALL_WAIT: &str =
+    "nothing is lost while the relays wait. The workers wait too, unless the queue's schema needs a migration";
 
 /// Explains to the operator why the stored identity is not that of this database, if it is not.
 fn mismatch_reason(newest: NewestCursor, system_id: i64) -> Option<String> {
