@@ -384,8 +384,8 @@ async fn only_rows_older_than_the_retention_expire() {
         let partition_size = "SELECT pg_relation_size('postbox.inbox_0')";
         assert!(scalar::<i64>(&client, partition_size).await > 0);
 
-        // accept() does this now and then.
-        for _ in 0..200 {
+        // accept() does this now and then. Each call samples one of the 64 pages, and only one may still have expired rows.
+        for _ in 0..2_000 {
             client.batch_execute("SELECT postbox.inbox_expire()").await.unwrap();
         }
 
