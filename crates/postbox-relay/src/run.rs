@@ -265,21 +265,21 @@ async fn supervise(
     let backoff_max = if startup.always_retries { BACKOFF_MAX_WITH_APPLICATION } else { BACKOFF_MAX };
     let mut backoff = Duration::from_secs(1);
     let mut outage_log = OutageLog::default();
-    // How often the stream has acquired a lease.
+    // Only a delivery shows a recovery. A stream may acquire its lease on every try, and be refused afterwards.
     let counters = stream.counters();
-    let tenures = || counters.snapshot().tenures;
+    let published = || counters.snapshot().published;
 
     loop {
         // An error means that the sender was dropped, which also stops the stream.
         let stop = async { drop(stopped.wait_for(|stop| *stop).await) };
-        let tenures_before = tenures();
+        let published_before = published();
         let error = match stream.run(stop).await {
             Ok(stopped) => return Ok(stopped),
             Err(error) if startup.refusal_is_fatal() => return Err(error),
             Err(error) => with_causes(&error),
         };
 
-        if tenures() > tenures_before {
+        if published() > published_before {
             outage_log.recovered();
         }
         if let Some(error) = outage_log.text_for(&error) {
