@@ -46,6 +46,10 @@ type ConsumerConfig struct {
 	// Retry replaces single settings of the retry policy that the database stores. If nothing sets that policy, an
 	// event gets 300 attempts, in about a day.
 	Retry RetryPolicy
+	// Rate is the most events per second, minute or hour that all workers of the consumer start together, such as
+	// "14/s", "3000/m" or "500/h". A retry counts like any other call. The database validates the value when a run
+	// starts.
+	Rate string
 }
 
 // Consumer applies the events that it has handlers for: each once, and in order per aggregate. It ignores all other
@@ -160,8 +164,8 @@ func (c *Consumer[Tx]) SetShutdownTimeout(timeout time.Duration) {
 // case, Run leaves signals to the program.
 //
 // Run waits out a database outage. If the queue is missing or older than the library, Run logs that, and waits for
-// `postbox migrate`. It returns an error if a privilege is missing, or if the consumer's name, an event type or the
-// retry policy is invalid (PB012).
+// `postbox migrate`. It returns an error if a privilege is missing, or if the consumer's name, an event type, the
+// retry policy or the rate is invalid (PB012).
 func (c *Consumer[Tx]) Run(ctx context.Context) error {
 	return signals.Run(ctx, func(ctx context.Context) error { return c.runUntil(ctx, untilStopped) })
 }

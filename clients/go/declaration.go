@@ -108,8 +108,8 @@ func (c *Consumer[Tx]) migrationHint() string {
 // processID shows the database that one program has several consumers, of which none is another's new name.
 var processID = newUUID()
 
-// declarationJSON has only the parts of the retry policy that the application has set, so that the others keep their
-// stored values.
+// declarationJSON has the rate and each part of the retry policy only if the application has set it, so that the
+// others keep their stored values.
 func (c *Consumer[Tx]) declarationJSON(workerID string) string {
 	retry := c.config.Retry
 	options := map[string]any{
@@ -130,6 +130,9 @@ func (c *Consumer[Tx]) declarationJSON(workerID string) string {
 	}
 	if retry.DeadBlocks != nil {
 		options["dead_blocks"] = *retry.DeadBlocks
+	}
+	if c.config.Rate != "" {
+		options["rate"] = c.config.Rate
 	}
 	return plainJSON(options)
 }

@@ -121,7 +121,7 @@ def test_types_and_policy_are_declared_once_under_the_workers_id(mail):
     [revision] = mail.sql("SELECT revision FROM @queue_consumer")
 
     retry = RetryPolicy(attempts_max=3, backoff=timedelta(seconds=2), backoff_max=timedelta(days=30), dead_blocks=False)
-    worker = mail.consumer(retry=retry)
+    worker = mail.consumer(retry=retry, rate="3000/m")
     for event_type, version in [("order.paid", 1), ("order.paid", 2), ("l'été", 1)]:
         worker.on(event_type, schema_version=version)(lambda tx, event: seen.extend(mail.sql(OWN_DECLARATION)))
     worker.run(until_empty=True)
@@ -133,6 +133,7 @@ def test_types_and_policy_are_declared_once_under_the_workers_id(mail):
         "backoff_ms": 2000,
         "backoff_max_ms": 2_592_000_000,
         "dead_blocks": False,
+        "rate": "3000/m",
     }
 
 

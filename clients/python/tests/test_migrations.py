@@ -1,5 +1,6 @@
 """Django's and Alembic's own commands install exactly what the plain scripts install, and subscribe consumers."""
 
+import io
 import subprocess
 import sys
 
@@ -14,8 +15,9 @@ from conftest import django_database, mysql_schema, with_driver
 
 PARTS = '"outbox", "requests", "audit", "queue"'
 CONSUMERS = ["billing", 'o\'brien "100%" %s %(x)s :name \\:a \\x41 $1 ?; -- é']
-OPTIONS = f"""event_types={CONSUMERS}, topics="all", retry=RetryPolicy(attempts_max=3, backoff=timedelta(seconds=2))"""
-DECLARED = {"event_types": CONSUMERS, "topics": None, "attempts_max": 3, "backoff_ms": 2000}
+RETRY = "RetryPolicy(attempts_max=3, backoff=timedelta(seconds=2))"
+OPTIONS = f"""event_types={CONSUMERS}, topics="all", retry={RETRY}, rate='14/s'"""
+DECLARED = {"event_types": CONSUMERS, "topics": None, "attempts_max": 3, "backoff_ms": 2000, "rate": "14/s"}
 ALEMBIC_ENV = """
 import asyncio
 from alembic import context
@@ -164,6 +166,15 @@ def test_django_squashes_a_declaration(tmp_path, empty_url):
 
     assert b"Applying shop.0001_squashed" in manage(tmp_path, files, "migrate")
     assert declarations(empty_url) == [("billing", DECLARED)]
+
+
+def test_a_rate_is_declared_without_any_other_option() -> None:
+    script = io.StringIO()
+    context = MigrationContext.configure(dialect_name="postgresql", opts={"as_sql": True, "output_buffer": script})
+    with Operations.context(context):
+        postbox.alembic.subscribe("billing", rate="14/s")
+
+    assert "declare_consumer" in script.getvalue()
 
 
 def test_one_name_is_not_taken_for_a_list_of_letters():

@@ -114,6 +114,7 @@ class Service:
     def worker(self, request: Json) -> Any:
         options = {name: request.get(name, 1) for name in ["concurrency", "batch"]}
         options["own_session"] = bool(request.get("own_session"))
+        options["rate"] = request.get("rate")
         for name in ["timeout", "statement_timeout", "warn_after", "shutdown_timeout"]:
             if seconds := request.get(f"{name}_s"):
                 options[name] = timedelta(seconds=seconds)

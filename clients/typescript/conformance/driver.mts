@@ -38,6 +38,7 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   shutdown_timeout_s?: number;
   tenant?: boolean;
   own_session?: boolean;
+  rate?: string;
   until_empty?: boolean;
   middleware?: boolean;
   without_transaction?: boolean;
@@ -87,6 +88,7 @@ async function work(request: Request): Promise<void> {
     concurrency: request.concurrency,
     batch: request.batch,
     ownSession: request.own_session,
+    rate: request.rate,
     timeoutMs: request.timeout_s === 0 ? Infinity : toMs(request.timeout_s),
     statementTimeoutMs: toMs(request.statement_timeout_s),
     warnAfterMs: toMs(request.warn_after_s),

@@ -159,7 +159,10 @@ for (const { name, host, open, call, routine } of [
     const revision = await sql("SELECT revision + 1 FROM @queue_consumer");
 
     let seen = "";
-    await consumer({ retry: { attemptsMax: 3, backoffMs: 2000, backoffMaxMs: 9000, deadBlocks: false } })
+    await consumer({
+      retry: { attemptsMax: 3, backoffMs: 2000, backoffMaxMs: 9000, deadBlocks: false },
+      rate: "3000/m",
+    })
       .on("order.paid", 1, async () => (seen = await sql(OWN_DECLARATION)))
       .on("order.paid", 2, succeed)
       .on("l'été", 1, succeed)
@@ -172,6 +175,7 @@ for (const { name, host, open, call, routine } of [
       backoff_ms: 2000,
       backoff_max_ms: 9000,
       dead_blocks: false,
+      rate: "3000/m",
       timeout_ms: 60_000,
     });
   });

@@ -26,6 +26,7 @@ type request struct {
 	Consumer      string
 	Concurrency   int
 	Batch         int
+	Rate          string
 	PatienceS     float64 `json:"patience_s"`
 	Tenant        *bool
 	SQL           string

@@ -17,7 +17,7 @@ import (
 const noLimit = -1
 
 func (s *session[Tx]) work(ctx context.Context, r request) {
-	config := postbox.ConsumerConfig{Concurrency: r.Concurrency, Batch: r.Batch}
+	config := postbox.ConsumerConfig{Concurrency: r.Concurrency, Batch: r.Batch, Rate: r.Rate}
 	consumer := s.consumer(r.Consumer, &config)
 	consumer.SetOwnSession(r.OwnSession)
 	if r.TimeoutS != nil {
@@ -42,6 +42,7 @@ func (s *session[Tx]) work(ctx context.Context, r request) {
 
 func exitOn(err error) {
 	if err != nil {
+		log.Print(err)
 		reply(nil, err)
 		os.Exit(1)
 	}

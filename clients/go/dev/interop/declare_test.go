@@ -172,6 +172,16 @@ func TestTypesAndPolicyAreDeclaredOnceUnderTheWorkersID(t *testing.T) {
 	})
 }
 
+func TestARateIsDeclaredAsItIsWritten(t *testing.T) {
+	onBoth(t, func(t *testing.T, m mail) {
+		consumer := m.client.NewConsumer("mail", &postbox.ConsumerConfig{Rate: "3000/m"})
+		consumer.HandleOther(succeed)
+		Check(consumer.RunUntilEmpty(t.Context()))
+
+		Equal(t, optionsOf(m.value("SELECT options FROM @queue_declaration")), `{"event_types":null,"rate":"3000/m"}`)
+	})
+}
+
 func TestHandleOtherDeclaresAllTypes(t *testing.T) {
 	onBoth(t, func(t *testing.T, m mail) {
 		consumer := m.consumer(postbox.RetryPolicy{}, func() {})

@@ -34,6 +34,7 @@ def declaration_json(
     event_types: Names | None,
     retry: RetryPolicy | None,
     *,
+    rate: str | None = None,
     topics: Names | None = None,
     worker: str | None = None,
     timeout_ms: int | None = None,
@@ -47,6 +48,7 @@ def declaration_json(
         "backoff_ms": _milliseconds(retry.backoff),
         "backoff_max_ms": _milliseconds(retry.backoff_max),
         "dead_blocks": retry.dead_blocks,
+        "rate": rate,
     }
     options: dict[str, object] = {key: value for key, value in settings.items() if value is not None}
 

@@ -61,11 +61,16 @@ def _one_statement(script: str) -> str:
 
 
 def subscribe_statement(
-    vendor: str, consumer: str, event_types: Names | None, topics: Names | None, retry: RetryPolicy | None
+    vendor: str,
+    consumer: str,
+    event_types: Names | None,
+    topics: Names | None,
+    retry: RetryPolicy | None,
+    rate: str | None,
 ) -> str:
-    if event_types is None and topics is None and retry is None:
+    if event_types is None and topics is None and retry is None and rate is None:
         return _call(vendor, "subscribe", consumer)
-    return _call(vendor, "declare_consumer", consumer, declaration_json(event_types, retry, topics=topics))
+    return _call(vendor, "declare_consumer", consumer, declaration_json(event_types, retry, rate=rate, topics=topics))
 
 
 def unsubscribe_statement(vendor: str, consumer: str) -> str:

@@ -30,17 +30,24 @@ def install(part: Part, *parts: Part) -> None:
 
 
 def subscribe(
-    consumer: str, *, event_types: Names | None = None, topics: Names | None = None, retry: RetryPolicy | None = None
+    consumer: str,
+    *,
+    event_types: Names | None = None,
+    topics: Names | None = None,
+    retry: RetryPolicy | None = None,
+    rate: str | None = None,
 ) -> None:
     """Subscribes a consumer on PostgreSQL, so that a relay without a sink delivers every later event to its queue.
 
     A `Consumer` needs no such revision, because it declares itself.
 
-    `event_types` and `topics` are lists of names, or "all". An option that is not set leaves the stored one alone.
+    `event_types` and `topics` are lists of names, or "all". `rate` is the most events per second, minute or hour that
+    all workers of the consumer start together, such as "14/s", "3000/m" or "500/h". An option that is not set leaves
+    the stored one alone.
 
     It is safe to run again. The database refuses an invalid name, such as `main`, with the SQLSTATE PB012.
     """
-    op.execute(subscribe_statement(op.get_context().dialect.name, consumer, event_types, topics, retry))
+    op.execute(subscribe_statement(op.get_context().dialect.name, consumer, event_types, topics, retry, rate))
 
 
 def unsubscribe(consumer: str) -> None:

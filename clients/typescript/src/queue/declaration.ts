@@ -21,6 +21,7 @@ export interface Declaration {
   /** `null` means all types. */
   eventTypes: string[] | null;
   retry: RetryPolicy;
+  rate: string | undefined;
   timeoutMs: number;
 }
 
@@ -30,7 +31,7 @@ const TIMEOUT_MS_MAX = 2_000_000_000;
 /** Shows the database that one program has several consumers, of which none is another's new name. */
 const PROCESS = randomUUID();
 
-export function declarationJson({ eventTypes, retry, timeoutMs }: Declaration, worker: string): string {
+export function declarationJson({ eventTypes, retry, rate, timeoutMs }: Declaration, worker: string): string {
   return JSON.stringify({
     worker,
     process: PROCESS,
@@ -40,5 +41,6 @@ export function declarationJson({ eventTypes, retry, timeoutMs }: Declaration, w
     backoff_ms: retry.backoffMs,
     backoff_max_ms: retry.backoffMaxMs,
     dead_blocks: retry.deadBlocks,
+    rate,
   });
 }

@@ -129,7 +129,7 @@ export class Consumer<Tx> {
    * signal ends the program, as it would have without the consumer.
    *
    * @param options.signal Stops the consumer in place of the process's signals, which it then leaves alone.
-   * @throws If a privilege is missing, or if the name, an event type or the retry policy is invalid.
+   * @throws If a privilege is missing, or if the name, an event type, the retry policy or the rate is invalid.
    */
   run(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
     return this.#run("stopped", options.signal);
@@ -157,9 +157,9 @@ export class Consumer<Tx> {
     if (signal.aborted) return;
 
     const { protocol } = this.store;
-    const { consumer, listen, ownSession, retry, timeoutMs } = this.settings;
+    const { consumer, listen, ownSession, retry, rate, timeoutMs } = this.settings;
     const run = new Run(this.store, this.settings, this.handlers);
-    const dispatcher = new Dispatcher(run, until, { eventTypes: this.handlers.eventTypes, retry, timeoutMs });
+    const dispatcher = new Dispatcher(run, until, { eventTypes: this.handlers.eventTypes, retry, rate, timeoutMs });
     signal.addEventListener("abort", run.stop);
     this.#checkPool(run);
 

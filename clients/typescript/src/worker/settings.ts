@@ -18,6 +18,11 @@ export interface ConsumerOptions {
   /** Replaces single values of the stored retry policy. By default, an event gets 300 attempts, which take about a day. */
   retry?: RetryPolicy | undefined;
   /**
+   * The most events per second, minute or hour that all workers of the consumer start together, such as `"14/s"`,
+   * `"3000/m"` or `"500/h"`. A retry counts like any other call. The database validates the value when a run starts.
+   */
+  rate?: string | undefined;
+  /**
    * How many handlers run at once. The default is 8, or the consumer's share of the pool if that is smaller. The pool
    * needs a connection per transaction, and a spare one.
    */
@@ -66,8 +71,11 @@ export interface ConsumerOptions {
   declare?: typeof DECLARE_REMOVED | undefined;
 }
 
-export type Settings = { [Name in Exclude<keyof ConsumerOptions, "declare">]: NonNullable<ConsumerOptions[Name]> } & {
+export type Settings = {
+  [Name in Exclude<keyof ConsumerOptions, "declare" | "rate">]: NonNullable<ConsumerOptions[Name]>;
+} & {
   consumer: string;
+  rate: string | undefined;
   /** Whether `concurrency` is only an upper limit, which a small or shared pool lowers without a warning. */
   fitsPool: boolean;
   /** Whether the application has set `onError`. */
@@ -93,6 +101,7 @@ export function toSettings(consumer: string, options: ConsumerOptions): Settings
     fitsPool: options.concurrency === undefined,
     hasErrorHook: Boolean(options.onError),
     retry: { ...options.retry },
+    rate: options.rate,
     concurrency: inRange("concurrency", options.concurrency ?? CONCURRENCY, 1, 10_000),
     batch: inRange("batch", options.batch ?? 1, 1, 10_000),
     pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10),

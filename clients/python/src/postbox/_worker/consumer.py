@@ -46,6 +46,7 @@ class _Consumer(Generic[Tx, Source, Result]):
         consumer: str,
         *,
         retry: RetryPolicy | None = None,
+        rate: str | None = None,
         schema: str | None = None,
         concurrency: int | None = None,
         batch: int = 1,
@@ -63,6 +64,10 @@ class _Consumer(Generic[Tx, Source, Result]):
         Each run first stores the consumer in the database, with the event types that have a handler and the values that
         `retry` sets. The other values come from a migration or a configuration file. By default, an event gets 300
         attempts, which take about a day.
+
+        `rate` is the most events per second, minute or hour that all workers of the consumer start together, such as
+        "14/s", "3000/m" or "500/h". A retry counts like any other call. The database validates the value when a run
+        starts.
 
         A type stays listed until `postbox consumers remove NAME --type TYPE` removes it. While no worker has a handler
         for a listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
@@ -89,6 +94,7 @@ class _Consumer(Generic[Tx, Source, Result]):
         self._settings = Settings(
             consumer=consumer,
             retry=retry,
+            rate=rate,
             schema="postbox" if schema is None else schema,
             is_schema_set=schema is not None,
             name=name,

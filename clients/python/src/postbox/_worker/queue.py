@@ -72,8 +72,13 @@ class Queue:
         if wire.dialect == "sqlite":
             raise TypeError("SQLite has no receive queue; hint: use postbox.Inbox in your own consumer")
 
-        timeout_ms = self._settings.timeout_ms
-        options = declaration_json(event_types, self._settings.retry, worker=self._worker, timeout_ms=timeout_ms)
+        options = declaration_json(
+            event_types,
+            self._settings.retry,
+            rate=self._settings.rate,
+            worker=self._worker,
+            timeout_ms=self._settings.timeout_ms,
+        )
         async with wire.autocommitting():
             try:
                 if wire.dialect == "mysql" and not self._settings.is_schema_set:

@@ -18,6 +18,7 @@ _TIMEOUT_MAX_MS = 2_000_000_000
 class Settings:
     consumer: str
     retry: RetryPolicy | None
+    rate: str | None
     schema: str
     is_schema_set: bool
     name: str | None

@@ -73,7 +73,9 @@ class Subscribe(Operation):
     A relay without a sink then delivers every later event to the consumer's queue. The operation is safe to run again.
     The database refuses an invalid name, such as `main`, with the SQLSTATE PB012.
 
-    `event_types` and `topics` are lists of names, or "all". An option that is not set leaves the stored one alone.
+    `event_types` and `topics` are lists of names, or "all". `rate` is the most events per second, minute or hour that
+    all workers of the consumer start together, such as "14/s", "3000/m" or "500/h". An option that is not set leaves
+    the stored one alone.
 
     Reversing it unsubscribes the consumer, which keeps the events that it has already received.
     """
@@ -85,11 +87,13 @@ class Subscribe(Operation):
         event_types: Names | None = None,
         topics: Names | None = None,
         retry: RetryPolicy | None = None,
+        rate: str | None = None,
     ) -> None:
         self._consumer = consumer
         self._event_types = event_types
         self._topics = topics
         self._retry = retry
+        self._rate = rate
 
     def state_forwards(self, app_label: str, state: ProjectState) -> None:
         pass
@@ -99,7 +103,9 @@ class Subscribe(Operation):
     ) -> None:
         if router.allow_migrate(schema_editor.connection.alias, app_label):
             vendor = schema_editor.connection.vendor
-            statement = subscribe_statement(vendor, self._consumer, self._event_types, self._topics, self._retry)
+            statement = subscribe_statement(
+                vendor, self._consumer, self._event_types, self._topics, self._retry, self._rate
+            )
             schema_editor.execute(statement, params=None)
 
     def database_backwards(

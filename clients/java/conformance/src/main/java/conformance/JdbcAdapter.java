@@ -52,6 +52,7 @@ record JdbcAdapter(Postbox postbox, DataSource pool) implements Adapter {
 
         EventConsumer consumer = postbox.consumer(pool, request.consumer(), handlers)
             .concurrency(request.concurrency()).batch(request.batch()).ownSession(request.hasOwnSession());
+        request.rate().ifPresent(consumer::rate);
         request.deadline("timeout").ifPresent(consumer::timeout);
         request.deadline("statement_timeout").ifPresent(consumer::statementTimeout);
         request.deadline("warn_after").ifPresent(consumer::warnAfter);

@@ -105,6 +105,8 @@ final class SpringAdapter implements Adapter {
         for (String name : List.of("timeout", "statement_timeout", "warn_after", "shutdown_timeout")) {
             request.deadline(name).ifPresent(time -> application.properties("postbox.worker." + name + "=" + time));
         }
+        request.rate()
+            .ifPresent(rate -> application.properties("postbox.worker.rate." + request.consumer() + "=" + rate));
         if (request.hasCalls()) {
             application.sources(Calls.class);
         }

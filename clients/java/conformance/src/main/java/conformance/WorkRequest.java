@@ -20,6 +20,10 @@ record WorkRequest(JsonNode request) {
         return request.get("batch").asInt();
     }
 
+    Optional<String> rate() {
+        return Optional.ofNullable(request.path("rate").textValue());
+    }
+
     boolean endsWhenEmpty() {
         return request.path("until_empty").asBoolean();
     }

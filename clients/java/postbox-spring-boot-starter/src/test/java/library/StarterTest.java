@@ -210,6 +210,28 @@ class StarterTest {
         assertThat(column("SELECT consumer FROM postbox.queue_consumer WHERE consumer = ?", consumer)).isEmpty();
     }
 
+    @Test
+    void aRateIsDeclaredOnlyForItsOwnConsumer() {
+        application(TwoConsumers.class)
+            .withPropertyValues("postbox.worker.rate." + consumer + "_mail=14/s")
+            .run(context -> assertThat(context).hasNotFailed());
+
+        assertThat(column("""
+            SELECT coalesce(options::jsonb ->> 'rate', 'none')
+            FROM postbox.queue_declaration
+            WHERE starts_with(consumer, ?)
+            ORDER BY consumer""", consumer))
+            .containsExactly("none", "14/s");
+    }
+
+    @ParameterizedTest
+    @CsvSource({"=fast, rate must be", "-typo=14/s, without a @PostboxHandler"})
+    void aBadRateFailsTheStart(String property, String problem) {
+        application(TwoConsumers.class)
+            .withPropertyValues("postbox.worker.rate." + consumer + property)
+            .run(context -> assertThat(context).getFailure().hasStackTraceContaining(problem));
+    }
+
     private static void assertRefused(PostboxTemplate postbox) {
         assertThatThrownBy(() -> postbox.publish(EVENT)).isInstanceOf(IllegalTransactionStateException.class);
     }

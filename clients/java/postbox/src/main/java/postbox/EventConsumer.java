@@ -33,6 +33,7 @@ public final class EventConsumer {
     private final Handlers handlers;
     private Transactions transactions;
     private RetryPolicy retry = RetryPolicy.create();
+    private String rate;
     private int concurrency = CONCURRENCY_DEFAULT_MAX;
     private boolean isConcurrencyFromPool = true;
     private int batch = 1;
@@ -61,6 +62,16 @@ public final class EventConsumer {
      */
     public EventConsumer retry(RetryPolicy policy) {
         retry = retry.overriddenBy(Objects.requireNonNull(policy));
+        return this;
+    }
+
+    /**
+     * Sets the most events per second, minute or hour that all workers of the consumer start together, such as
+     * {@code "14/s"}, {@code "3000/m"} or {@code "500/h"}. A retry counts like any other call. The database validates
+     * the value when the worker starts.
+     */
+    public EventConsumer rate(String limit) {
+        rate = Objects.requireNonNull(limit);
         return this;
     }
 
@@ -234,7 +245,7 @@ public final class EventConsumer {
         boolean sharesPool = isConcurrencyFromPool && handlers.hasAnyWithTransaction();
         return new WorkerSettings(
             postbox, dataSource, transactions, consumer, handlers, name, concurrency, sharesPool, batch, pollInterval,
-            listens, ownSession, timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, retry);
+            listens, ownSession, timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, retry, rate);
     }
 
     private Worker launch(Mode mode) {

@@ -42,8 +42,8 @@ final class ReceiveQueue {
     }
 
     /**
-     * Stores the consumer, its event types and its retry policy. If the queue is missing or older than this library, it
-     * returns the database's error. Throwing that would cost the pool a connection at each try.
+     * Stores the consumer, its event types, its retry policy and its rate. If the queue is missing or older than this
+     * library, it returns the database's error. Throwing that would cost the pool a connection at each try.
      */
     Optional<SQLException> declare(Connection connection) throws SQLException {
         Map<String, Object> options = settings.retry().toOptions();
@@ -51,6 +51,9 @@ final class ReceiveQueue {
         options.put("process", PROCESS);
         options.put("timeout_ms", timeoutMillis());
         options.put("event_types", settings.handlers().eventTypes());
+        if (settings.rate() != null) {
+            options.put("rate", settings.rate());
+        }
 
         // The commit shares the round trip, so a connection that goes silent holds no lock. MySQL sets its own level.
         boolean isPostgres = isPostgres(connection);

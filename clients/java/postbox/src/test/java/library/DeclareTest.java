@@ -168,12 +168,12 @@ class DeclareTest {
                 .on("order.paid", 2, SUCCEED).on("l'été", 1, SUCCEED);
             RetryPolicy retry = RetryPolicy.create().withAttemptsMax(3).withBackoff(Duration.ofSeconds(2))
                 .withBackoffMax(Duration.ofDays(30)).withDeadBlocks(false);
-            consumer(handlers).retry(retry).runUntilEmpty();
+            consumer(handlers).retry(retry).rate("3000/m").runUntilEmpty();
 
             assertThat(value("SELECT revision FROM @queue_consumer")).isEqualTo(revision);
             assertThat(optionsOf(seen.get())).isEqualTo(optionsOf("""
                 {"event_types": ["l'été", "order.paid"], "attempts_max": 3, "backoff_ms": 2000,
-                 "backoff_max_ms": 2592000000, "dead_blocks": false, "timeout_ms": 60000}"""));
+                 "backoff_max_ms": 2592000000, "dead_blocks": false, "rate": "3000/m", "timeout_ms": 60000}"""));
         }
 
         @Test

@@ -5,6 +5,7 @@ import java.time.Duration;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
+import org.springframework.boot.context.properties.bind.Bindable;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.core.env.Environment;
 import org.springframework.util.Assert;
@@ -15,6 +16,8 @@ import postbox.Worker;
 
 /** Runs the {@link PostboxHandler} methods on demand, for tests and cron jobs. The starter provides it as a bean. */
 public final class PostboxWorkers {
+    private static final String RATE_PREFIX = "postbox.worker.rate";
+
     private final Postbox postbox;
     private final HandlerMethods methods;
     private final Environment environment;
@@ -59,21 +62,30 @@ public final class PostboxWorkers {
         settings.bind("postbox.worker.warn-after", Duration.class).ifBound(consumer::warnAfter);
         settings.bind("postbox.worker.shutdown-timeout", Duration.class).ifBound(consumer::shutdownTimeout);
         retryPolicy(settings, name).ifPresent(consumer::retry);
+        rate(settings, name).ifPresent(consumer::rate);
 
         // Spring's own shutdown hook stops the consumer, in the order of its lifecycle phases.
         return consumer.transactions(transactions).handleSignals(false);
     }
 
-    /** Checks the policies of all consumers, so that a misspelled name fails the start. */
     private Optional<RetryPolicy> retryPolicy(Binder settings, String consumer) {
         Map<String, RetryProperties> retries = RetryProperties.byConsumer(settings);
-
-        for (String name : retries.keySet()) {
-            String property = RetryProperties.PREFIX + "." + name;
-            Assert.state(consumers().contains(name),
-                property + " names a consumer without a @PostboxHandler; hint: use one of " + consumers());
-        }
-
+        requireHandlers(RetryProperties.PREFIX, retries.keySet());
         return Optional.ofNullable(retries.get(consumer)).map(RetryProperties::toPolicy);
+    }
+
+    private Optional<String> rate(Binder settings, String consumer) {
+        Map<String, String> rates =
+            settings.bind(RATE_PREFIX, Bindable.mapOf(String.class, String.class)).orElse(Map.of());
+        requireHandlers(RATE_PREFIX, rates.keySet());
+        return Optional.ofNullable(rates.get(consumer));
+    }
+
+    /** Checks the names of all consumers under a prefix, so that a misspelled name fails the start. */
+    private void requireHandlers(String prefix, Set<String> names) {
+        for (String name : names) {
+            Assert.state(consumers().contains(name),
+                prefix + "." + name + " names a consumer without a @PostboxHandler; hint: use one of " + consumers());
+        }
     }
 }
