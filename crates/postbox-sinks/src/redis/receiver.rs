@@ -176,7 +176,12 @@ async fn resume(stored: &mut Position, stream: &mut Stream, state: &State) -> Re
             entry => entry.map(Entry::digest),
         };
     }
-    Ok(stored.resume(state, digest))
+
+    let has_marker = match &stored.marked_group {
+        Some(group) if *group != stream.subscription.group => stream.members(group).await?.contains(&stored.member()),
+        _ => state.has_member(&stored.member()),
+    };
+    Ok(stored.resume(state, digest, has_marker))
 }
 
 impl RedisReader {
@@ -284,6 +289,9 @@ impl Reader for RedisReader {
         }
 
         self.state = stream.state().await?;
+        if self.state.has_member(&self.position.member()) {
+            self.position.marked_group = Some(stream.subscription.group.clone());
+        }
         self.move_group().await?;
 
         // Only now does the group protect the entries that this reader needs.

@@ -11,6 +11,7 @@ on_all_servers! {
     a_rename_after_a_stop_needs_one_command_even_in_the_first_hour
     the_hint_names_the_closest_of_two_older_consumers
     a_rename_behind_a_broker_reads_no_history
+    a_rename_before_the_first_message_reports_no_gap
     another_program_with_the_same_types_waits_until_it_is_added
     a_further_consumer_in_one_program_needs_no_command
     a_consumer_with_other_types_needs_no_command
@@ -109,6 +110,29 @@ fn a_rename_behind_a_broker_reads_no_history(server: Server) {
     until("check asks", || site.folder.run(&["check", "--config", &file]).stdout.contains(WAITS));
     site.follow(&site.folder.run(&["check", "--config", &file]).stdout, WAITS, "");
     site.wait_for_effects("placed paid");
+}
+
+fn a_rename_before_the_first_message_reports_no_gap(server: Server) {
+    let site = DeploySite::new(server);
+    site.create_effects();
+    let start = |name: &str| {
+        let consumers = [(name.to_owned(), vec!["placed", "paid"])].into();
+        Replica::start(&site, &Release { setup: Setup::Broker, consumers })
+    };
+
+    let old = start("billing");
+    site.wait_for_sql("SELECT count(*) FROM postbox.queue_topic WHERE position LIKE '%\"is_moved\":false%'", "1");
+    site.pass_an_hour();
+    old.stop();
+
+    let _new = start("billing_");
+    site.deliver("placed paid");
+
+    let file = site.broker_file(&[("billing_", "")]);
+    until("check asks", || site.folder.run(&["check", "--config", &file]).stdout.contains(WAITS));
+    site.follow(&site.folder.run(&["check", "--config", &file]).stdout, WAITS, "");
+    site.wait_for_effects("placed paid");
+    assert_eq!(site.number("SELECT count(*) FROM postbox.queue_event WHERE state = 'dead'"), 0);
 }
 
 fn another_program_with_the_same_types_waits_until_it_is_added(server: Server) {

@@ -33,6 +33,8 @@ pub(super) struct Position {
     pub(super) end_when_moved: Id,
     /// An entry up to this id is a repeat. Defaults to `highest`.
     pub(super) furthest: Option<Id>,
+    /// The group that has the stream's marker. After a consumer was renamed, this is the group of its old name.
+    pub(super) marked_group: Option<String>,
 }
 
 impl Position {
@@ -112,11 +114,9 @@ impl Position {
     }
 
     /// Compares the position with the stream, and moves it back if Redis has lost data or the group is behind. `digest` is
-    /// the hash of the entry that the stream now has at `highest`.
-    pub(super) fn resume(&mut self, state: &State, digest: Option<u64>) -> Opening {
-        // Deleting a stream also deletes the member that marks it.
+    /// the hash of the entry that the stream now has at `highest`. Deleting a stream also deletes its marker.
+    pub(super) fn resume(&mut self, state: &State, digest: Option<u64>, has_marker: bool) -> Opening {
         let is_contradicted = self.is_contradicted(state, digest);
-        let has_marker = state.has_member(&self.member());
         let is_same_stream = has_marker || (!is_contradicted && self.recognises(state));
 
         let mut opening = Opening::default();

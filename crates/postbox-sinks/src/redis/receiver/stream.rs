@@ -106,6 +106,21 @@ impl Stream {
         Ok(state.ok_or(UNEXPECTED)?)
     }
 
+    /// The members of another group. A missing group or stream has none.
+    pub(super) async fn members(&mut self, group: &str) -> Result<Vec<String>, String> {
+        if !self.exists().await? {
+            return Ok(Vec::new());
+        }
+
+        let mut command = redis::cmd("XINFO");
+        command.arg(&["CONSUMERS", &self.subscription.topic, group]);
+        match command.query_async::<Vec<Info>>(&mut self.connection).await {
+            Ok(members) => Ok(members.iter().filter_map(|member| field(member, "name")).collect()),
+            Err(error) if error.code() == Some("NOGROUP") => Ok(Vec::new()),
+            Err(error) => Err(explain(error)),
+        }
+    }
+
     /// One batch of entries, and the stream's state at the same moment. `from` is the start of an `XRANGE`. With
     /// `may_omit_state`, the script omits the state if the last entry read still exists and the group is at that entry.
     /// That saves an `XINFO STREAM`, which copies the stream's first entry, however large it is.
