@@ -76,7 +76,7 @@ fn unused_schemas(settings: &Settings) -> Option<(String, String)> {
 
 pub(crate) fn check_unused_schemas(settings: &Settings) -> Option<Finding> {
     let (problem, hint) = unused_schemas(settings)?;
-    Some(Finding { ok: true, what: format!("warning: {problem}"), remedy: Some(hint) })
+    Some(Finding::warning(problem).with_remedy(hint))
 }
 
 pub(crate) fn log_unused_schemas(settings: &Settings) {

@@ -239,7 +239,7 @@ impl<S: Service> Connector for AwsSink<S> {
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
-        let Some(client) = self.client.get().filter(|_| results[0].ok) else { return results };
+        let Some(client) = self.client.get().filter(|_| results[0].is_ok()) else { return results };
 
         // Only `fixed` destinations can be looked up. `unchecked` warns if there are also topics with placeholders.
         results.extend(destinations.unchecked());

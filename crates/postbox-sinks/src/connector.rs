@@ -9,7 +9,7 @@ use crate::receive::Receiver;
 use crate::scratch::Scratch;
 use crate::search::{Expiry, Search};
 use async_trait::async_trait;
-use postbox_engine::{DynSink, Message};
+use postbox_engine::{DynSink, Level, Message};
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 use std::panic::RefUnwindSafe;
@@ -224,8 +224,8 @@ impl<'a> Destinations<'a> {
     /// For a sink that checks its destinations: a warning if the list cannot be complete.
     pub fn unchecked(&self) -> Option<Diagnosis> {
         self.has_templates.then(|| {
-            Diagnosis::passed(
-                "warning: a topic with a placeholder is not checked until an event uses it; hint: publish an event, \
+            Diagnosis::warning(
+                "a topic with a placeholder is not checked until an event uses it; hint: publish an event, \
                  and run `postbox check` again before you start the relay",
             )
         })
@@ -236,8 +236,8 @@ impl<'a> Destinations<'a> {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Diagnosis {
-    /// False fails the check.
-    pub ok: bool,
+    /// How serious the result is.
+    pub level: Level,
     /// What the check found.
     pub message: String,
 }
@@ -245,16 +245,26 @@ pub struct Diagnosis {
 impl Diagnosis {
     /// A check that passed, or a note.
     pub fn passed(message: impl ToString) -> Diagnosis {
-        Diagnosis { ok: true, message: message.to_string() }
+        Diagnosis { level: Level::Passed, message: message.to_string() }
+    }
+
+    /// Something that needs attention, but does not fail the check. The message should end with a hint.
+    pub fn warning(message: impl ToString) -> Diagnosis {
+        Diagnosis { level: Level::Warning, message: message.to_string() }
     }
 
     /// A problem. The message should end with a hint.
     pub fn failed(message: impl ToString) -> Diagnosis {
-        Diagnosis { ok: false, message: message.to_string() }
+        Diagnosis { level: Level::Failed, message: message.to_string() }
     }
 
     /// Reports the result of [`Sink::check`](postbox_engine::Sink::check).
     pub fn connection(result: Result<(), postbox_engine::SendError>) -> Diagnosis {
         result.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("connected"))
+    }
+
+    /// Whether the line lets the check succeed. A warning does.
+    pub fn is_ok(&self) -> bool {
+        self.level != Level::Failed
     }
 }

@@ -128,7 +128,7 @@ pub trait Admin: Send + Sync {
 
     /// The first problem that keeps every relay from working, if there is one.
     async fn blocking_problem(&self) -> Option<Finding> {
-        self.check().await.into_iter().find(|finding| !finding.ok)
+        self.check().await.into_iter().find(|finding| !finding.is_ok())
     }
 
     /// Like [`Admin::check`], for what only one stream needs, whether or not it has run.

@@ -4,6 +4,7 @@
 pub mod acts;
 pub mod destinations;
 pub mod erasure;
+mod finding;
 mod interface;
 pub mod leases;
 pub mod pause;
@@ -11,12 +12,12 @@ pub mod scan;
 pub mod search;
 mod types;
 
+pub use finding::Finding;
 pub use interface::{Admin, Progress, StatusUpdates, find_part, unsupported};
 pub use pause::{Pause, PauseChange};
 pub use search::{ErrorMatch, Filter, SearchIndex};
 pub use types::{
-    Activity, Attempt, Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamActivity,
-    StreamStatus, Trace,
+    Activity, Attempt, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamActivity, StreamStatus, Trace,
 };
 
 /// The two ways to end the wait of a copy's relays and workers. It has a placeholder, so that nobody deletes a

@@ -74,17 +74,6 @@ impl StreamStatus {
     }
 }
 
-/// The result of one check of `postbox check`.
-#[derive(Clone, Debug, PartialEq, serde::Serialize)]
-pub struct Finding {
-    /// Whether the check passed.
-    pub ok: bool,
-    /// The subject and the result of the check, such as "schema postbox: version 1".
-    pub what: String,
-    /// The command or statement that fixes the problem.
-    pub remedy: Option<String>,
-}
-
 /// The delivery history of an event in one stream.
 #[derive(Clone, Debug, PartialEq, serde::Serialize)]
 pub struct Trace {

@@ -5,6 +5,7 @@ use super::object::{Kind, Object};
 use super::side_tables::ID_HISTORY;
 use crate::admin::Finding;
 use crate::ledger;
+use postbox_engine::Level;
 
 /// Lists the consumers as former subscribers, with the default policy. A stream without a sink then waits for them, and
 /// does not print their events.
@@ -30,12 +31,11 @@ impl Damage {
             return None;
         }
 
-        let ok = self.missing.iter().all(Object::is_optional);
-        let prefix = if ok { "warning: " } else { "" };
+        let level = if self.missing.iter().all(Object::is_optional) { Level::Warning } else { Level::Failed };
         let names = Vec::from_iter(self.missing.iter().map(ToString::to_string));
         let problem = self.missing_column().unwrap_or_else(|| ledger::damaged(&names));
 
-        Some(Finding { ok, what: format!("{prefix}schema {}: {problem}", self.schema), remedy: None })
+        Some(Finding::new(level, format!("schema {}: {problem}", self.schema)))
     }
 
     /// The statements that create the objects again.

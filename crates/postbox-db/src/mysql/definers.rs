@@ -10,7 +10,7 @@ use crate::definition::{Kind, Object};
 use crate::names::quote_mysql as quote;
 use mysql_async::prelude::Queryable;
 use mysql_async::{Conn, Error};
-use postbox_engine::SourceError;
+use postbox_engine::{Level, SourceError};
 use std::collections::BTreeSet;
 
 const FIND: &str = "check the definers of postbox's routines";
@@ -84,15 +84,15 @@ pub(super) fn finding(database: &str, orphans: &[Defined]) -> Option<Finding> {
     let definers = BTreeSet::from_iter(orphans.iter().map(|orphan| orphan.definer.as_str()));
     let definers = Vec::from_iter(definers).join(" and ");
 
-    let ok = orphans.iter().all(|orphan| orphan.object.is_optional());
-    let prefix = if ok { "warning: " } else { "" };
+    let is_optional = orphans.iter().all(|orphan| orphan.object.is_optional());
+    let level = if is_optional { Level::Warning } else { Level::Failed };
     let what = format!(
-        "{prefix}the definer {definers} no longer exists, so {} objects in database {database} cannot run, such as \
+        "the definer {definers} no longer exists, so {} objects in database {database} cannot run, such as \
          {example}",
         orphans.len()
     );
     let remedy = format!("run `postbox repair` as a user with all privileges on database {database}");
-    Some(Finding { ok, what, remedy: Some(remedy) })
+    Some(Finding::new(level, what).with_remedy(remedy))
 }
 
 /// Fails unless this user may create functions. With the binary log on, dropping one needs fewer privileges than that.

@@ -91,7 +91,7 @@ async fn problems_on(conn: &mut Conn, database: &str) -> Result<Vec<Finding>, So
             routines.len(),
             first.name
         );
-        findings.insert(0, Finding { ok: false, what, remedy: Some("run `postbox migrate`".into()) });
+        findings.insert(0, Finding::failed(what).with_remedy("run `postbox migrate`".into()));
     }
     Ok(findings)
 }
@@ -121,8 +121,9 @@ async fn repair_on(target: &Target, conn: &mut Conn, database: &str, scope: Scop
         // The libraries advise `postbox migrate` for a missing table, so that command must lead on.
         let left = damage.missing.extract_if(.., |object| scope == Scope::Routines && !object.is_routine());
         let left = Damage { missing: left.collect(), schema: damage.schema.clone() };
-        changes
-            .extend(left.finding().filter(|finding| !finding.ok).map(|finding| format!("warning: {}", finding.what)));
+        changes.extend(
+            left.finding().filter(|finding| !finding.is_ok()).map(|finding| format!("warning: {}", finding.what)),
+        );
 
         if !damage.missing.is_empty() {
             ledger::require_known(part, version).map_err(refused)?;
@@ -163,11 +164,7 @@ async fn plan_orphans(
 
     // The routines will run with the privileges of the user who repairs them, so the operator must choose that user.
     if scope == Scope::Routines {
-        changes.push(format!(
-            "warning: {}; hint: {}",
-            what.trim_start_matches("warning: "),
-            remedy.unwrap_or_default()
-        ));
+        changes.push(format!("warning: {what}; hint: {}", remedy.unwrap_or_default()));
         return Ok(Vec::new());
     }
 

@@ -176,7 +176,7 @@ fn finding(schema: &str, grants: &[Grant]) -> Option<Finding> {
     let roles = join(exposed.iter().map(|grant| grant.role.as_str()));
     let objects = BTreeSet::from_iter(exposed.iter().map(|grant| &grant.object)).len();
     let what = format!(
-        "warning: {objects} of postbox's tables, sequences and functions in schema {} are granted to {roles}, so a data \
+        "{objects} of postbox's tables, sequences and functions in schema {} are granted to {roles}, so a data \
          API or any login may read or change events",
         quote(schema)
     );
@@ -185,7 +185,7 @@ fn finding(schema: &str, grants: &[Grant]) -> Option<Finding> {
          --roles WRITER,RELAY`; then run as the tables' owner: {}",
         revoke_sql(&exposed, &intended)
     );
-    Some(Finding { ok: true, what, remedy: Some(remedy) })
+    Some(Finding::warning(what).with_remedy(remedy))
 }
 
 /// Whether the grant is harmless, or is one that `postbox migrate --roles` prints for a writer or a service.

@@ -42,7 +42,7 @@ pub async fn problems(url: &PostgresUrl, schema: &str) -> Result<Vec<Finding>, S
     // The audit trail is left out, because it can be too large to scan.
     if let Sequence::Behind(_) = sequence(&session, schema, "queue_operation").await? {
         let what = "the sequence of table queue_operation is behind its ids, as after logical replication".into();
-        problems.push(Finding { ok: false, what, remedy: Some("run `postbox rebase`".into()) });
+        problems.push(Finding::failed(what).with_remedy("run `postbox rebase`".into()));
     }
     Ok(problems)
 }

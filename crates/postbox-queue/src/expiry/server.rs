@@ -277,18 +277,17 @@ impl Session {
         let (user, host) = account.rsplit_once('@').unwrap_or((&account, "%"));
         let account = format!("{}@{}", self.dialect.literal(user), self.dialect.literal(host));
 
-        Ok(Some(Finding {
-            ok: true,
-            what: format!(
-                "warning: table {table} may never expire: event_scheduler is off, and this user lacks access"
-            ),
-            remedy: Some(format!(
+        Ok(Some(
+            Finding::warning(format!(
+                "table {table} may never expire: event_scheduler is off, and this user lacks access"
+            ))
+            .with_remedy(format!(
                 "turn event_scheduler on, or run GRANT EXECUTE ON PROCEDURE {schema}.{table}_expire TO {account}; \
                  GRANT EXECUTE ON FUNCTION {schema}.{table}_retention TO {account}; \
                  GRANT SELECT ({time}) ON {schema}.{table} TO {account}",
                 time = store.time(),
             )),
-        }))
+        ))
     }
 
     /// The consumers, if the store's index begins with that column. `None` stands for all of them at once.

@@ -12,6 +12,6 @@ pub const RUN_HINT: &str = "run `postbox relay` or `postbox receive` on this dat
     RUST_LOG=debug, which logs any privilege that it lacks";
 
 pub fn overdue(table: &str, hint: &str) -> Finding {
-    let what = format!("warning: expiry is overdue: table {table} has rows that expired more than a day ago");
-    Finding { ok: true, what, remedy: Some(hint.into()) }
+    let what = format!("expiry is overdue: table {table} has rows that expired more than a day ago");
+    Finding::warning(what).with_remedy(hint.into())
 }

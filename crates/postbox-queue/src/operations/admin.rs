@@ -70,7 +70,7 @@ impl Admin for Queue {
     }
 
     async fn check(&self) -> Vec<Finding> {
-        let failed = |error: SourceError| vec![Finding { ok: false, what: error.message, remedy: None }];
+        let failed = |error: SourceError| vec![Finding::failed(error.message)];
         Box::pin(self.findings()).await.unwrap_or_else(failed)
     }
 

@@ -1,5 +1,5 @@
 //! The checks of the queue's database, for `postbox check`. A `Writer`
-//! also refuses to open on an unsuitable database. A finding with `ok: true` and a remedy is a warning.
+//! also refuses to open on an unsuitable database.
 
 use super::status::LONG;
 use crate::database::link::Link;
@@ -19,14 +19,14 @@ impl Queue {
     pub(super) async fn findings(&self) -> Result<Vec<Finding>, SourceError> {
         let connection = Box::pin(self.connect()).await?;
         let installed = format!("the queue is installed in schema {}", self.schema);
-        let mut findings = vec![Finding { ok: true, what: installed, remedy: None }];
+        let mut findings = vec![Finding::passed(installed)];
         if let Some(problem) = self.unsuitable(&connection).await? {
-            findings.push(Finding { ok: false, what: problem, remedy: None });
+            findings.push(Finding::failed(problem));
         }
 
         if self.is_copy().await? {
             let what = "workers get no events, because this database was restored or copied".into();
-            findings.push(Finding { ok: false, what, remedy: Some(COPY_HINT.into()) });
+            findings.push(Finding::failed(what).with_remedy(COPY_HINT.into()));
         }
 
         findings.extend(self.unregistered_consumers().await?);
@@ -40,7 +40,7 @@ impl Queue {
             findings.extend(self.unflushed_commits().await?);
 
             let problems = self.query("check the queue's routines", foreign_routines_sql(&self.name)).await?;
-            findings.extend(problems.iter().map(|row| Finding { ok: false, what: row.text(0), remedy: None }));
+            findings.extend(problems.iter().map(|row| Finding::failed(row.text(0))));
         }
         Ok(findings)
     }
@@ -54,18 +54,18 @@ impl Queue {
 
         let own = rows.iter().filter(|row| self.consumers.contains(&row.text(0)));
         let problems = own.map(|row| format!("consumer {} {}", row.text(0), row.text(1)));
-        Ok(problems.map(|what| Finding { ok: false, what, remedy: Some("run `postbox repair`".into()) }).collect())
+        Ok(problems.map(|what| Finding::failed(what).with_remedy("run `postbox repair`".into())).collect())
     }
 
     /// Warns of each configured consumer that the database does not list.
     async fn unregistered_consumers(&self) -> Result<Vec<Finding>, SourceError> {
-        let warning = |what: &str| Finding { ok: true, what: what.into(), remedy: Some(MIGRATE_HINT.into()) };
+        let warning = |what: &str| Finding::warning(what.into()).with_remedy(MIGRATE_HINT.into());
         let mut warnings = Vec::new();
 
         let registered = self.consumers().await?;
         for name in &self.consumers {
             if registered.iter().all(|status| status.consumer != *name) {
-                let what = format!("warning: consumer {name} is not registered yet, so its workers cannot start");
+                let what = format!("consumer {name} is not registered yet, so its workers cannot start");
                 warnings.push(warning(&what));
             }
         }
@@ -85,10 +85,9 @@ impl Queue {
         let rows = self.query("read the server's settings", "SELECT @@innodb_flush_log_at_trx_commit".into()).await?;
         let is_unflushed = rows.first().map(|row| row.int(0)).transpose()?.is_some_and(|setting| setting != 1);
 
-        Ok(is_unflushed.then(|| Finding {
-            ok: true,
-            what: "warning: a server crash can lose events that the broker has already forgotten".into(),
-            remedy: Some("set innodb_flush_log_at_trx_commit to 1".into()),
+        Ok(is_unflushed.then(|| {
+            Finding::warning("a server crash can lose events that the broker has already forgotten".into())
+                .with_remedy("set innodb_flush_log_at_trx_commit to 1".into())
         }))
     }
 
@@ -116,10 +115,10 @@ impl Queue {
         let later = row.int(2)?;
 
         let what = format!(
-            "warning: the transaction of session {pid} (role {role}) has stayed open during {later} others, which slows the queue"
+            "the transaction of session {pid} (role {role}) has stayed open during {later} others, which slows the queue"
         );
         let remedy = format!("let it end; to see it, run SELECT * FROM pg_stat_activity WHERE pid = {pid}");
-        Ok(Some(Finding { ok: true, what, remedy: Some(remedy) }))
+        Ok(Some(Finding::warning(what).with_remedy(remedy)))
     }
 }
 

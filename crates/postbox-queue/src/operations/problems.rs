@@ -80,29 +80,25 @@ impl ConsumerStatus {
         [copy, waits, absent, slow, unhandled, aside].into_iter().flatten()
     }
 
-    /// For `postbox check`. Only a stalled receiver fails the check. Problems of events and workers are warnings,
-    /// which have `ok: true`.
+    /// For `postbox check`. Only a stalled receiver fails the check. Problems of events and workers are warnings.
     pub fn findings(&self) -> Vec<Finding> {
         let ConsumerStatus { consumer, receiver, stall, dead, early, .. } = self;
         // A receiver that waits with its consumer has a problem of the workers' kind.
         let stall = stall.as_ref().filter(|_| self.may_replace.is_none());
-        let stall = receiver.as_ref().zip(stall).map(|(receiver, cause)| Finding {
-            ok: false,
-            what: format!("consumer {consumer}: receiver {receiver} makes no progress: {cause}"),
-            remedy: Some("the receiver keeps trying, and this report ends with its next success".into()),
+        let stall = receiver.as_ref().zip(stall).map(|(receiver, cause)| {
+            Finding::failed(format!("consumer {consumer}: receiver {receiver} makes no progress: {cause}"))
+                .with_remedy("the receiver keeps trying, and this report ends with its next success".into())
         });
 
         let counts = [("dead", "dead", *dead), ("failing", "retry", self.failing()), ("early", "early", *early)];
-        let warnings = counts.into_iter().filter(|(.., count)| *count > 0).map(|(adjective, state, count)| Finding {
-            ok: true,
-            what: format!("warning: consumer {consumer}: {adjective} events: {count}"),
-            remedy: Some(format!("run `postbox events list --consumer {consumer} --state {state}`")),
+        let warnings = counts.into_iter().filter(|(.., count)| *count > 0).map(|(adjective, state, count)| {
+            Finding::warning(format!("consumer {consumer}: {adjective} events: {count}"))
+                .with_remedy(format!("run `postbox events list --consumer {consumer} --state {state}`"))
         });
 
-        let of_workers = self.worker_problems().map(|problem| Finding {
-            ok: true,
-            what: format!("warning: consumer {consumer}: {}", lowercase_start(&problem.message)),
-            remedy: Some(problem.hint),
+        let of_workers = self.worker_problems().map(|problem| {
+            Finding::warning(format!("consumer {consumer}: {}", lowercase_start(&problem.message)))
+                .with_remedy(problem.hint)
         });
 
         stall.into_iter().chain(warnings).chain(of_workers).collect()

@@ -17,11 +17,11 @@ pub struct Advice {
 
 impl Advice {
     pub fn warning(self) -> Finding {
-        Finding { ok: true, what: format!("warning: {}", self.problem), remedy: Some(self.hint) }
+        Finding::warning(self.problem).with_remedy(self.hint)
     }
 
     pub fn failure(self) -> Finding {
-        Finding { ok: false, what: self.problem, remedy: Some(self.hint) }
+        Finding::failed(self.problem).with_remedy(self.hint)
     }
 }
 

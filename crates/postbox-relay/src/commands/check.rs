@@ -6,6 +6,7 @@ use super::output::{Format, print, print_json};
 use crate::failure::Failure;
 use crate::service::Service;
 use crate::{console, escape};
+use postbox_engine::Level;
 use postbox_engine::internal::split_hint;
 use postbox_sources::admin::Finding;
 use serde_json::json;
@@ -53,18 +54,17 @@ fn conclude(problems: usize, is_misconfigured: bool) -> Result<(), Failure> {
 
 /// A finding's line with one label, and a line for each of its hints.
 fn line(finding: &Finding) -> String {
-    let warning = without_warning_label(&finding.what).filter(|_| finding.ok);
-    let label = match &warning {
-        Some(_) => "WARN",
-        None if finding.ok => "ok",
-        None => "FAIL",
+    let label = match finding.level {
+        Level::Passed => "ok",
+        Level::Warning => "WARN",
+        Level::Failed => "FAIL",
     };
 
-    let (what, own_hint) = match &warning {
-        Some(warning) => split_hint(warning),
+    let whole = finding.text();
+    let (what, own_hint) = match finding.level {
         // A finding that passes may quote an event, so its text stays whole.
-        None if finding.ok => (finding.what.as_str(), None),
-        None => split_hint(&finding.what),
+        Level::Passed => (whole.as_str(), None),
+        Level::Warning | Level::Failed => split_hint(&whole),
     };
 
     let mut text = format!("{label:4}  {}\n", escape::line(what));
@@ -74,34 +74,34 @@ fn line(finding: &Finding) -> String {
     text
 }
 
-/// `None` unless the text is a warning. In the JSON, `warning: ` marks one, after subjects such as `stream main: `.
-fn without_warning_label(what: &str) -> Option<String> {
-    let (subjects, problem) = what.split_once("warning: ")?;
-    let ends_with_subject = subjects.is_empty() || subjects.ends_with(": ");
-    let quotes_event = subjects.contains(['"', '{']);
-
-    (ends_with_subject && !quotes_event).then(|| format!("{subjects}{problem}"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn each_line_has_one_label() {
-        let print = |ok, what: &str| line(&Finding { ok, what: what.into(), remedy: None });
+        let print = |level: Level, what: &str| line(&Finding::new(level, what.into()).about("stream main".into()));
 
-        assert_eq!(
-            print(true, "warning: consumer billing: dead events: 377"),
-            "WARN  consumer billing: dead events: 377\n"
-        );
-        assert_eq!(
-            print(true, "stream main: warning: slow; hint: wait"),
-            "WARN  stream main: slow\n      hint: wait\n"
-        );
-        assert_eq!(print(false, "no table; hint: create it"), "FAIL  no table\n      hint: create it\n");
+        assert_eq!(print(Level::Warning, "slow; hint: wait"), "WARN  stream main: slow\n      hint: wait\n");
+        assert_eq!(print(Level::Failed, "no table; hint: add it"), "FAIL  stream main: no table\n      hint: add it\n");
 
-        let preview = r#"stream main:   body: {"text": "oil: warning: low; hint: refill"}"#;
-        assert_eq!(print(true, preview), format!("ok    {preview}\n"));
+        let preview = "  body: warning: low; hint: refill";
+        assert_eq!(print(Level::Passed, preview), format!("ok    stream main: {preview}\n"));
+    }
+
+    #[test]
+    fn the_json_marks_a_warning_after_its_subjects() {
+        let findings = [
+            Finding::passed("connected".into()),
+            Finding::warning("slow".into()).about("sink kafka".into()).about("stream main".into()),
+            Finding::failed("no table".into()).with_remedy("postbox migrate".into()),
+        ];
+
+        let expected = json!([
+            { "ok": true, "what": "connected", "remedy": null },
+            { "ok": true, "what": "stream main: sink kafka: warning: slow", "remedy": null },
+            { "ok": false, "what": "no table", "remedy": "postbox migrate" },
+        ]);
+        assert_eq!(json!(findings), expected);
     }
 }

@@ -40,14 +40,14 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
 
     if format.json {
         let rows =
-            results.iter().map(|(stream, line)| json!({ "stream": stream, "ok": line.ok, "what": line.message }));
+            results.iter().map(|(stream, line)| json!({ "stream": stream, "ok": line.is_ok(), "what": line.message }));
         print_json(&rows.collect::<serde_json::Value>())?;
     } else {
         let lines = results.iter().map(|(stream, line)| format!("stream {stream}: {}\n", escape::line(&line.message)));
         print(&String::from_iter(lines))?;
     }
 
-    match results.iter().filter(|(_, line)| !line.ok).count() {
+    match results.iter().filter(|(_, line)| !line.is_ok()).count() {
         0 => Ok(()),
         failed => Err(Failure::failed(format!("{failed} of {} schemas could not be registered", results.len()))),
     }

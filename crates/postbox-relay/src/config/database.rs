@@ -11,7 +11,7 @@ use super::table::SourceType;
 use postbox_engine::SourceError;
 use postbox_queue::internal::Queue;
 use postbox_sinks::registry::SinkType;
-use postbox_sources::admin::Admin;
+use postbox_sources::admin::{Admin, Finding};
 use postbox_sources::internal::{OwnOutbox, SourceOptions};
 use postbox_sources::table::{Table, TableKind, TableOptions};
 use postbox_sources::{BoxGroup, Databases, Location, Password, SourceConfig};
@@ -343,11 +343,23 @@ impl<'a> Database<'a> {
 
     /// Prefixes a message with the source's name, unless there is only `[source]`.
     pub(crate) fn label(self, message: &str) -> String {
-        if self.settings.sources.is_empty() {
-            message.into()
-        } else {
-            format!("source {}: {message}", self.shown_name())
+        match self.subject() {
+            Some(subject) => format!("{subject}: {message}"),
+            None => message.into(),
         }
+    }
+
+    /// Like [`Database::label`], for a finding.
+    pub(crate) fn label_finding(self, finding: Finding) -> Finding {
+        match self.subject() {
+            Some(subject) => finding.about(subject),
+            None => finding,
+        }
+    }
+
+    fn subject(self) -> Option<String> {
+        let has_named_sources = !self.settings.sources.is_empty();
+        has_named_sources.then(|| format!("source {}", self.shown_name()))
     }
 
     /// Turns an error that the source raised before connecting into a configuration error.

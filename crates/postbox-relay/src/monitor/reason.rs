@@ -194,7 +194,7 @@ mod tests {
         let lost = SourceError::lease_lost().to_string();
         assert_eq!(reason_for(Problem::SourceFailing, Some(&lost), None).reason, "lease");
 
-        let found = Finding { ok: false, what: no_outbox.into(), remedy: Some("GRANT".into()) };
+        let found = Finding::failed(no_outbox.into()).with_remedy("GRANT".into());
         let reason = reason_for(Problem::SourceFailing, Some("lost"), Some(&found));
         assert_eq!((reason.reason, &*reason.mend, &*reason.what), ("database", "GRANT", no_outbox));
 

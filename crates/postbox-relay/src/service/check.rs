@@ -67,13 +67,13 @@ impl CheckReport {
             Ok(findings) => self.findings.extend(findings),
             Err(Failure { code, what, remedy }) => {
                 self.misconfigured |= code == Code::Usage;
-                self.findings.push(Finding { ok: false, what, remedy });
+                self.findings.push(Finding { remedy, ..Finding::failed(what) });
             }
         }
     }
 
     pub(crate) fn problems(&self) -> usize {
-        self.findings.iter().filter(|finding| !finding.ok).count()
+        self.findings.iter().filter(|finding| !finding.is_ok()).count()
     }
 }
 
@@ -90,9 +90,9 @@ impl Service {
             let first = report.findings.len();
             report.add(self.check_source(database).await);
             for finding in &mut report.findings[first..] {
-                finding.what = database.label(&finding.what);
+                *finding = database.label_finding(finding.clone());
             }
-            if report.findings[first..].iter().all(|finding| finding.ok) {
+            if report.findings[first..].iter().all(Finding::is_ok) {
                 healthy.push(database.name);
             }
         }
@@ -102,10 +102,8 @@ impl Service {
             let has_source = healthy.contains(&stream.source.as_deref());
             report.add(self.check_sink(name, stream, has_source).await);
 
-            let finding = |Diagnosis { ok, message, .. }| Finding {
-                ok,
-                what: format!("stream {name}: registry: {message}"),
-                remedy: None,
+            let finding = |Diagnosis { level, message, .. }| {
+                Finding::new(level, message).about("registry".into()).about(format!("stream {name}"))
             };
             let diagnoses = self.check_schemas(name, has_source).await;
             report.add(diagnoses.map(|lines| lines.into_iter().map(finding).collect()));
@@ -166,10 +164,10 @@ impl Service {
         // `schemas` lists each database once, whether it has an outbox, a queue or both. The filter drops MongoDB and
         // DynamoDB.
         for database in self.settings.schemas().into_iter().filter(|it| it.product_without_sql().is_none()) {
-            let warnings = Box::pin(expiry::check(&database.location())).await.unwrap_or_else(|error| {
-                vec![Finding { ok: true, what: format!("warning: expiry was not checked: {error}"), remedy: None }]
-            });
-            findings.extend(warnings.into_iter().map(|it| Finding { what: database.label(&it.what), ..it }));
+            let warnings = Box::pin(expiry::check(&database.location()))
+                .await
+                .unwrap_or_else(|error| vec![Finding::warning(format!("expiry was not checked: {error}"))]);
+            findings.extend(warnings.into_iter().map(|it| database.label_finding(it)));
         }
         findings
     }
@@ -179,10 +177,10 @@ impl Service {
         let mut findings = Vec::new();
 
         for database in self.settings.schemas().into_iter().filter(|it| it.product_without_sql().is_none()) {
-            let warning = objects::exposure(&database.location()).await.unwrap_or_else(|error| {
-                Some(Finding { ok: true, what: format!("warning: the grants were not checked: {error}"), remedy: None })
-            });
-            findings.extend(warning.map(|it| Finding { what: database.label(&it.what), ..it }));
+            let warning = objects::exposure(&database.location())
+                .await
+                .unwrap_or_else(|error| Some(Finding::warning(format!("the grants were not checked: {error}"))));
+            findings.extend(warning.map(|it| database.label_finding(it)));
         }
         findings
     }
@@ -202,7 +200,7 @@ impl Service {
             findings.push(self.blocking(move |_| check_archive(&folder)).await);
         }
 
-        if findings.iter().all(|finding| finding.ok) {
+        if findings.iter().all(Finding::is_ok) {
             let status = admin.status().await?;
             findings.extend(Box::pin(super::commit_order::check(database)).await?);
             findings.extend(super::connections::check(&self.settings, database, &status).await?);
@@ -246,15 +244,16 @@ impl Service {
 
         // The other sources report the order in which they read, which would mislead without this exception.
         if !stream.dead_policy().blocks() && !database.is_own_outbox() {
-            findings.push(Finding {
-                ok: true,
-                what: "order: later events of an aggregate overtake a dead one, because the stream skips dead events"
-                    .into(),
-                remedy: Some(format!("to make them wait for it, set dead = \"block\" under [stream.{name}]")),
-            });
+            findings.push(
+                Finding::passed(
+                    "order: later events of an aggregate overtake a dead one, because the stream skips dead events"
+                        .into(),
+                )
+                .with_remedy(format!("to make them wait for it, set dead = \"block\" under [stream.{name}]")),
+            );
         }
         for finding in &mut findings {
-            finding.what = format!("stream {name}: {}", finding.what);
+            finding.subjects.insert(0, format!("stream {name}"));
         }
 
         if let Some(next) = admin.preview(name).await? {
@@ -278,20 +277,19 @@ impl Service {
         let results = match self.settings.require_sinks() {
             // The relay refuses to start, so the events wait. That is the usual state while a user writes the configuration.
             Err(missing) if stream.sink_is_implicit => {
-                let what = format!("warning: {missing}, so no relay can run");
+                let what = format!("{missing}, so no relay can run");
                 let of_source = if sample { self.check_stream(name, stream, &route).await? } else { Vec::new() };
-                return Ok([of_source, vec![Finding { ok: true, what, remedy: Some(missing.remedy) }]].concat());
+                return Ok([of_source, vec![Finding::warning(what).with_remedy(missing.remedy)]].concat());
             }
             // The consumers in an older queue cannot be read, and another check asks for its migration.
             _ if self.settings.fills_queues(name) && self.has_outdated_queue().await => Vec::new(),
             _ => sink.diagnose(&Destinations::new(fixed, route.has_templates())).await,
         };
 
-        let warning = sink.warning().map(|warning| Diagnosis::passed(format!("warning: {warning}")));
-        let finding = |Diagnosis { ok, message, .. }| Finding {
-            ok,
-            what: format!("stream {name}: sink {}: {message}", self.settings.sink_of(name).name()),
-            remedy: None,
+        let warning = sink.warning().map(Diagnosis::warning);
+        let finding = |Diagnosis { level, message, .. }| {
+            let of_sink = Finding::new(level, message).about(format!("sink {}", self.settings.sink_of(name).name()));
+            of_sink.about(format!("stream {name}"))
         };
 
         let of_source = if sample { self.check_stream(name, stream, &route).await? } else { Vec::new() };
@@ -310,24 +308,19 @@ fn check_dead_events(database: Database<'_>, stream: &str, status: &[StreamStatu
     let StreamStatus { dead, waiting, .. } = shards.cloned().reduce(StreamStatus::and)?;
     let and_waiting = if waiting > 0 { format!(", waiting events: {waiting}") } else { String::new() };
 
-    (dead > 0).then(|| Finding {
-        ok: true,
-        what: format!("warning: stream {stream}: dead events: {dead}{and_waiting}"),
-        remedy: Some(format!(
-            "find the cause with `postbox events list --stream {stream} --state dead`, fix it, and run \
-             `postbox events retry --stream {stream}`; to give an event up, run `postbox events discard EVENT_ID --stream {stream}`"
-        )),
-    })
+    let what = format!("stream {stream}: dead events: {dead}{and_waiting}");
+    let remedy = format!(
+        "find the cause with `postbox events list --stream {stream} --state dead`, fix it, and run \
+         `postbox events retry --stream {stream}`; to give an event up, run `postbox events discard EVENT_ID --stream {stream}`"
+    );
+    (dead > 0).then(|| Finding::warning(what).with_remedy(remedy))
 }
 
 /// Reports a shard that is halted or stalled, or that a relay cannot start.
 fn check_shard(database: Database<'_>, shard: &StreamStatus, errors: &[LeaseReport]) -> Option<Finding> {
     let stream = &shard.stream;
-    let failure = |what: String, hint: &str| Finding {
-        ok: false,
-        what: format!("stream {stream}: {what}"),
-        remedy: Some(hint.into()),
-    };
+    let failure =
+        |what: String, hint: &str| Finding::failed(what).about(format!("stream {stream}")).with_remedy(hint.into());
 
     let halts = database.stream(stream).is_some_and(StreamSettings::halts);
     if halts && shard.dead > 0 {
@@ -356,12 +349,9 @@ fn check_archive(folder: &Path) -> Finding {
     let removed = std::fs::remove_file(&probe);
 
     match written.and(removed) {
-        Ok(()) => Finding { ok: true, what: format!("archive {}: can be written", folder.display()), remedy: None },
-        Err(error) => Finding {
-            ok: false,
-            what: format!("archive {}: {error}", folder.display()),
-            remedy: Some("create the folder, mount its disk, or free some space; see source.archive".into()),
-        },
+        Ok(()) => Finding::passed(format!("archive {}: can be written", folder.display())),
+        Err(error) => Finding::failed(format!("archive {}: {error}", folder.display()))
+            .with_remedy("create the folder, mount its disk, or free some space; see source.archive".into()),
     }
 }
 
@@ -370,7 +360,7 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
     let mut shards = status.iter().filter(|shard| shard.stream == stream);
     if database.stream(stream).is_some() {
         let problem = shard_count_mismatch(database, shards.next()?, status)?;
-        return Some(Finding { ok: false, what: format!("stream {stream}: {problem}"), remedy: None });
+        return Some(Finding::failed(format!("stream {stream}: {problem}")));
     }
 
     let consequence = if database.is_own_outbox_on_postgres_or_sqlite() {
@@ -379,12 +369,11 @@ fn check_stored_stream(database: Database<'_>, stream: &str, status: &[StreamSta
         "its progress is still stored"
     };
     // A stream that has an owner is served by a relay with another configuration, and so is not abandoned.
-    shards.all(|shard| shard.owner.is_none()).then(|| Finding {
-        ok: false,
-        what: format!("stream {stream}: no relay serves it and it is not configured, but {consequence}"),
-        remedy: Some(format!(
-            "start its relay or, if the stream was renamed or removed, run `postbox retire {stream}`"
-        )),
+    shards.all(|shard| shard.owner.is_none()).then(|| {
+        Finding::failed(format!("stream {stream}: no relay serves it and it is not configured, but {consequence}"))
+            .with_remedy(format!(
+                "start its relay or, if the stream was renamed or removed, run `postbox retire {stream}`"
+            ))
     })
 }
 
@@ -394,6 +383,6 @@ fn check_unused_sink_table(name: &str, stream: &StreamSettings) -> Result<Vec<Fi
     match stream.unused_sink_table(name) {
         None => Ok(Vec::new()),
         Some(unused) if stream.prints() || stream.sink_is_implicit => Err(unused.into()),
-        Some(unused) => Ok(vec![Finding { ok: true, what: format!("warning: {unused}"), remedy: Some(unused.remedy) }]),
+        Some(unused) => Ok(vec![Finding::warning(unused.to_string()).with_remedy(unused.remedy)]),
     }
 }

@@ -75,8 +75,8 @@ pub(super) async fn check(database: Database<'_>) -> Result<Option<Finding>, Err
     let stored = match commit_order::read(&database.location()).await {
         // A role's grants may be older than the setting's functions, which no relay needs.
         Err(error) if chosen.is_none() => {
-            let what = format!("warning: commit_order was not checked: {error}");
-            return Ok(Some(Finding { ok: true, what, remedy: None }));
+            let what = format!("commit_order was not checked: {error}");
+            return Ok(Some(Finding::warning(what)));
         }
         stored => stored?,
     };
@@ -84,7 +84,7 @@ pub(super) async fn check(database: Database<'_>) -> Result<Option<Finding>, Err
 }
 
 fn finding(key: &str, chosen: Option<bool>, stored: &CommitOrder) -> Finding {
-    let failure = |what, hint: &str| Finding { ok: false, what, remedy: Some(hint.into()) };
+    let failure = |what, hint: &str| Finding::failed(what).with_remedy(hint.into());
 
     if let Some(chosen) = chosen.filter(|chosen| *chosen != stored.is_on) {
         return failure(format!("{key} is {chosen}, but the outbox stores {}", stored.is_on), "postbox migrate");
@@ -93,16 +93,15 @@ fn finding(key: &str, chosen: Option<bool>, stored: &CommitOrder) -> Finding {
         return failure("the outbox's triggers disagree with its setting commit_order".into(), "postbox repair");
     }
 
-    let what = match (stored.is_on, &stored.replication) {
-        (true, None) => "order: transactions that update the same row are sent in commit order".into(),
-        (true, Some(replication)) => format!(
-            "warning: commit_order changes some ids, and {replication} replicates that as an UPDATE of the \
+    match (stored.is_on, &stored.replication) {
+        (true, None) => Finding::passed("order: transactions that update the same row are sent in commit order".into()),
+        (true, Some(replication)) => Finding::warning(format!(
+            "commit_order changes some ids, and {replication} replicates that as an UPDATE of the \
              primary key; a replica applies it, but Debezium sends the event again"
-        ),
-        (false, _) => format!(
+        )),
+        (false, _) => Finding::passed(format!(
             "order: writers must update their row before they publish; to allow either order, set {key} = true, and \
              run `postbox setup`"
-        ),
-    };
-    Finding { ok: true, what, remedy: None }
+        )),
+    }
 }

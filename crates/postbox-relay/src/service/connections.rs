@@ -44,12 +44,10 @@ pub(super) async fn check(
         return Ok(None);
     };
 
-    let ok = connections >= peak;
-    Ok(Some(Finding {
-        ok,
-        what: format!(
-            "connections: the streams keep {kept} open and at times need {peak}; {name} allows {connections}"
-        ),
-        remedy: (!ok).then(|| format!("raise {name}, or use fewer streams or shards")),
-    }))
+    let what =
+        format!("connections: the streams keep {kept} open and at times need {peak}; {name} allows {connections}");
+    if connections >= peak {
+        return Ok(Some(Finding::passed(what)));
+    }
+    Ok(Some(Finding::failed(what).with_remedy(format!("raise {name}, or use fewer streams or shards"))))
 }

@@ -9,7 +9,6 @@ use crate::config::Database;
 use crate::failure::Failure;
 use crate::receivers;
 use postbox_queue::internal::{ConsumerStatus, Running, WorkerStatus};
-use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::objects;
@@ -119,12 +118,10 @@ impl Service {
         // This adds any missing objects of the schema at the front, because they may be the cause of the other findings.
         objects::check(&database.location(), &mut findings).await;
         findings.extend(database.consumers().filter_map(|name| self.mixed_sources(name)));
-        for finding in &mut findings {
-            finding.what = database.label(&finding.what);
-        }
+        findings = findings.into_iter().map(|finding| database.label_finding(finding)).collect();
 
         // After a failed check, the status query may fail too, and its error would replace the findings.
-        if findings.iter().all(|finding| finding.ok) {
+        if findings.iter().all(Finding::is_ok) {
             findings.extend(self.consumers_in(database).await?.iter().flat_map(|consumer| consumer.status.findings()));
         }
         Ok(findings)
@@ -137,10 +134,9 @@ impl Service {
         let sources = BTreeSet::from_iter(feeding.map(|stream| &stream.source)).len();
 
         let gets_all_streams = consumer.is_fed_by_streams() && consumer.streams.is_none();
-        (sources > 1 && gets_all_streams).then(|| Finding {
-            ok: true,
-            what: format!("warning: consumer {name} gets the events of {sources} sources"),
-            remedy: Some(format!("list the streams that it should get in receive.{name}.streams")),
+        (sources > 1 && gets_all_streams).then(|| {
+            Finding::warning(format!("consumer {name} gets the events of {sources} sources"))
+                .with_remedy(format!("list the streams that it should get in receive.{name}.streams"))
         })
     }
 
@@ -150,11 +146,7 @@ impl Service {
         let receiver = self.blocking(move |settings| receivers::build(settings, &name)).await?;
 
         let from = self.settings.receive[consumer].origin();
-        let finding = |Diagnosis { ok, message, .. }| Finding {
-            ok,
-            what: format!("consumer {consumer}: {from}: {message}"),
-            remedy: None,
-        };
-        Ok(receiver.diagnose().await.into_iter().map(finding).collect())
+        let label = |finding: Finding| finding.about(from.into()).about(format!("consumer {consumer}"));
+        Ok(receiver.diagnose().await.into_iter().map(label).collect())
     }
 }

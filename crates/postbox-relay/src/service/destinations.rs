@@ -88,13 +88,13 @@ impl Service {
         // The outboxes on PostgreSQL and SQLite report their old versions themselves.
         if needs_migration && !database.is_own_outbox_on_postgres_or_sqlite() {
             let what = format!("stream {stream}: comparing the relays' destinations needs newer side tables");
-            return Ok(Some(Finding { ok: true, what, remedy: Some("postbox migrate".into()) }));
+            return Ok(Some(Finding::passed(what).with_remedy("postbox migrate".into())));
         }
 
         Ok(conflict.map(|(conflict, hint)| {
-            let ok = !conflict.is_failure();
-            let level = if ok { "warning: " } else { "" };
-            Finding { ok, what: format!("{level}stream {stream}: {conflict}"), remedy: Some(hint) }
+            let what = format!("stream {stream}: {conflict}");
+            let finding = if conflict.is_failure() { Finding::failed(what) } else { Finding::warning(what) };
+            finding.with_remedy(hint)
         }))
     }
 

@@ -1,6 +1,6 @@
 //! Shows the message that a table's next row would become, so that an operator can verify the table's mapping.
 
-use postbox_engine::Route;
+use postbox_engine::{Level, Route};
 use postbox_sources::admin::{Finding, Preview};
 
 /// The length to which a payload or a header value is cut.
@@ -13,17 +13,15 @@ pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending,
         key if *is_pending => format!("the oldest pending row ({key})"),
         key => format!("no row is pending; the newest row ({key})"),
     };
-    let finding = |what: String| Finding { ok: true, what: format!("stream {stream}: {what}"), remedy: None };
+    let finding = |level: Level, what: String| Finding::new(level, what).about(format!("stream {stream}"));
 
     // `false` builds the message as a first delivery, not as a replay.
     let message = match route.message(event, false) {
         Ok(Some(message)) => message,
-        Ok(None) => return vec![finding(format!("{row} would be ignored by the routes"))],
+        Ok(None) => return vec![finding(Level::Passed, format!("{row} would be ignored by the routes"))],
         // Only a pending row fails the check. Any other row is just a sample, which the relay is not going to send.
-        Err(error) if *is_pending => {
-            return vec![Finding { ok: false, ..finding(format!("{row} would be dead: {error}")) }];
-        }
-        Err(error) => return vec![finding(format!("warning: {row} would be dead: {error}"))],
+        Err(error) if *is_pending => return vec![finding(Level::Failed, format!("{row} would be dead: {error}"))],
+        Err(error) => return vec![finding(Level::Warning, format!("{row} would be dead: {error}"))],
     };
 
     let headers: Vec<String> = message.headers.iter().map(|(name, value)| format!("{name}={}", shown(value))).collect();
@@ -34,7 +32,7 @@ pub(super) fn describe(stream: &str, route: &Route, Preview { event, is_pending,
         format!("  headers: {}", headers.join(", ")),
         format!("  body: {}", message.body().map_or("none (a tombstone)".into(), shown)),
     ];
-    lines.into_iter().map(finding).collect()
+    lines.into_iter().map(|what| finding(Level::Passed, what)).collect()
 }
 
 fn shown(bytes: &[u8]) -> String {

@@ -28,17 +28,17 @@ impl Service {
                 Ok(opened) => opened,
                 // The checks of a configured consumer's queue report this themselves.
                 Err(error) if error.kind == ErrorKind::OutdatedQueue && database.consumers().next().is_none() => {
-                    findings.push(Finding { ok: false, what: database.label(&error.message), remedy: error.hint });
+                    let finding = Finding { remedy: error.hint, ..Finding::failed(error.message) };
+                    findings.push(database.label_finding(finding));
                     continue;
                 }
                 Err(_) => continue,
             };
             let found = Box::pin(self.check_roster(database, &link, &roster)).await.unwrap_or_else(|error| {
-                let what = format!("warning: could not check the stored consumers: {error}");
-                vec![Finding { ok: true, what, remedy: error.hint }]
+                let what = format!("could not check the stored consumers: {error}");
+                vec![Finding { remedy: error.hint, ..Finding::warning(what) }]
             });
-            findings
-                .extend(found.into_iter().map(|finding| Finding { what: database.label(&finding.what), ..finding }));
+            findings.extend(found.into_iter().map(|finding| database.label_finding(finding)));
         }
         findings
     }

@@ -77,7 +77,7 @@ impl Service {
 
         let mut results = schemas.diagnose(&topics).await;
         // The first line is always about the connection to the registry, without which no event can be tried.
-        if has_source && results.first().is_some_and(|connection| connection.ok) {
+        if has_source && results.first().is_some_and(|connection| connection.is_ok()) {
             let events = recent_events(&*self.admin(self.settings.database_of(stream))?, name).await?;
             let tried = try_events(&*schemas, &route, &events).await;
             let new = Vec::from_iter(tried.into_iter().filter(|line| !results.contains(line)));

@@ -23,8 +23,8 @@ pub(crate) async fn check_tenant_poolers(settings: &Settings, tenants: &[Tenant]
             // `role` is `None` for a direct connection, and on MySQL.
             Ok(role) => findings.extend(role.map(|role| finding(server, role, section.connections_max))),
             Err(error) => {
-                let what = format!("warning: {server} was not checked for a pooler: {error}");
-                findings.push(Finding { ok: true, what, remedy: None });
+                let what = format!("{server} was not checked for a pooler: {error}");
+                findings.push(Finding::warning(what));
             }
         }
     }
@@ -33,9 +33,8 @@ pub(crate) async fn check_tenant_poolers(settings: &Settings, tenants: &[Tenant]
 
 /// A client cannot read the pooler's settings, and no relay may have run yet. So the hint is always there.
 fn finding(server: &str, PooledRole { name, connections }: PooledRole, budget: usize) -> Finding {
-    let label = if connections > budget { "warning" } else { "connections" };
     let what = format!(
-        "{label}: {server} is a pooler, which can keep connections for idle tenants; role {name} has {connections} on \
+        "{server} is a pooler, which can keep connections for idle tenants; role {name} has {connections} on \
          the server, and tenants.connections_max is {budget}"
     );
     let hint = format!(
@@ -43,5 +42,7 @@ fn finding(server: &str, PooledRole { name, connections }: PooledRole, budget: u
          `{name} = max_user_connections={budget}` under [users], with no user= under [databases]"
     );
 
-    Finding { ok: true, what, remedy: Some(hint) }
+    let finding =
+        if connections > budget { Finding::warning(what) } else { Finding::passed(format!("connections: {what}")) };
+    finding.with_remedy(hint)
 }

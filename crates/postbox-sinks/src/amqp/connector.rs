@@ -73,8 +73,8 @@ impl Connector for AmqpSink {
         }
 
         if self.link.endpoint.latest().address_type == Some("topic") {
-            results.push(Diagnosis::passed(
-                "warning: a topic drops the messages that no subscription takes, which AMQP does not show; hint: create \
+            results.push(Diagnosis::warning(
+                "a topic drops the messages that no subscription takes, which AMQP does not show; hint: create \
                  durable subscriptions first",
             ));
         }

@@ -16,8 +16,8 @@ impl KafkaSink {
 
         match self.brokers_auto_create().await {
             Some(false) => None,
-            Some(true) => Some(Diagnosis::passed(
-                "warning: the brokers auto-create topics, so a missing or misspelled topic is created with default \
+            Some(true) => Some(Diagnosis::warning(
+                "the brokers auto-create topics, so a missing or misspelled topic is created with default \
                  settings on first use; hint: set auto.create.topics.enable=false on the brokers, or \
                  options = { \"allow.auto.create.topics\" = \"false\" }",
             )),

@@ -57,7 +57,7 @@ impl Connector for KafkaSink {
 
     async fn diagnose(&self, topics: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
-        if !results[0].ok {
+        if !results[0].is_ok() {
             return results; // the topic check would fail on the same brokers
         }
 

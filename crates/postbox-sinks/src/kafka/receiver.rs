@@ -83,8 +83,9 @@ impl Receiver for KafkaSink {
         });
 
         // The warning is about plain text to remote brokers. That is valid, so it does not fail the check.
-        let warning = self.warning().map(|text| format!("warning: {text}"));
-        Ok(warning.into_iter().chain([found.await?]).map(Diagnosis::passed).collect())
+        let warning = self.warning().map(Diagnosis::warning);
+        let found: String = found.await?;
+        Ok(warning.into_iter().chain([Diagnosis::passed(found)]).collect())
     }
 }
 

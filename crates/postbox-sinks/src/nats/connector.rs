@@ -92,7 +92,7 @@ async fn diagnose_subject(connection: &Connection, subject: &str) -> Result<Vec<
     let Some(name) = streams::name_for(connection, subject).await? else {
         // A query sees only one JetStream domain. If the stream may be in another, not finding it proves nothing.
         return Ok(vec![match streams::foreign_domain_hint(connection).await {
-            Some(hint) => Diagnosis::passed(format!("warning: the subject {subject:?} is not checked; hint: {hint}")),
+            Some(hint) => Diagnosis::warning(format!("the subject {subject:?} is not checked; hint: {hint}")),
             None => Diagnosis::failed(no_stream(subject)),
         }]);
     };
@@ -106,7 +106,7 @@ fn diagnose_stream(name: &str, info: &Value) -> Vec<Diagnosis> {
     let has_size_limit =
         ["max_msgs", "max_bytes", "max_msgs_per_subject"].iter().any(|key| config[key].as_i64() > Some(0));
     let failure = |text: &str| Diagnosis::failed(format!("the stream {name:?} {text}"));
-    let warning = |text: &str| Diagnosis::passed(format!("warning: the stream {name:?} {text}"));
+    let warning = |text: &str| Diagnosis::warning(format!("the stream {name:?} {text}"));
 
     let mut results = Vec::new();
     if config["no_ack"] == true {

@@ -72,14 +72,14 @@ impl Receiver for Reloading<Servers> {
         let mut durable = Box::pin(self.durable(subscription)).await?;
         let verb = if durable.info().await?.is_some() { "uses" } else { "will create" };
 
-        let mut lines = vec![format!("the receiver {verb} the durable consumer {}", durable.path())];
+        let mut lines = vec![Diagnosis::passed(format!("the receiver {verb} the durable consumer {}", durable.path()))];
         if let Some(hint) = durable.stream.query_problem().await? {
-            lines.push(format!(
-                "warning: the receiver cannot rewind, report removed messages, or pass a header that is not UTF-8; hint: \
+            lines.push(Diagnosis::warning(format!(
+                "the receiver cannot rewind, report removed messages, or pass a header that is not UTF-8; hint: \
                  {hint}"
-            ));
+            )));
         }
-        Ok(lines.into_iter().map(Diagnosis::passed).collect())
+        Ok(lines)
     }
 }
 

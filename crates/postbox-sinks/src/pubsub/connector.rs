@@ -82,8 +82,8 @@ impl PubSubSink {
         let topic = self.link.endpoint.project.topic(topic).map_err(invalid_topic)?;
         let Storage::Subscriptions(subscriptions) = topics::storage(connection, &topic).await? else {
             // The lookup was denied. The check still passes, because publishing does not need that permission.
-            return Ok(vec![Diagnosis::passed(format!(
-                "warning: postbox may not look up {topic}, so it cannot notice that no subscription keeps the messages; \
+            return Ok(vec![Diagnosis::warning(format!(
+                "postbox may not look up {topic}, so it cannot notice that no subscription keeps the messages; \
                  hint: grant roles/pubsub.viewer on the topic"
             ))]);
         };

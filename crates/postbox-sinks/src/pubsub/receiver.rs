@@ -45,8 +45,8 @@ impl Receiver for Service {
         // Nothing is pulled here, so the batch size of 1 has no effect.
         let settings = Puller::open(self, &subscription.topic, 1).await?.settings().await?;
         let Some(settings) = settings else {
-            return Ok(vec![Diagnosis::passed(
-                "warning: the subscription is not checked; hint: grant roles/pubsub.viewer on it",
+            return Ok(vec![Diagnosis::warning(
+                "the subscription is not checked; hint: grant roles/pubsub.viewer on it",
             )]);
         };
 
@@ -83,7 +83,7 @@ pub(super) fn warnings(subscription: &api::Subscription) -> Vec<Diagnosis> {
         problems.push("drops the messages that its filter does not match; hint: check the filter");
     }
 
-    problems.iter().map(|problem| Diagnosis::passed(format!("warning: {} {problem}", subscription.name))).collect()
+    problems.iter().map(|problem| Diagnosis::warning(format!("{} {problem}", subscription.name))).collect()
 }
 
 impl Puller {

@@ -73,7 +73,7 @@ impl Connector for RedisSink {
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
         let mut results = vec![Diagnosis::connection(self.check().await)];
-        if !results[0].ok {
+        if !results[0].is_ok() {
             return results;
         }
 
@@ -151,16 +151,11 @@ pub(super) fn diagnose_server(info: &str, accepts_loss: bool) -> Vec<Diagnosis> 
     }
     if persistence::evicts_streams(&info) {
         let problem = "the server evicts whole streams when full; hint: set maxmemory-policy to noeviction";
-        results.push(if accepts_loss {
-            Diagnosis::passed(format!("warning: {problem}"))
-        } else {
-            Diagnosis::failed(problem)
-        });
+        results.push(if accepts_loss { Diagnosis::warning(problem) } else { Diagnosis::failed(problem) });
     }
     if !persistence::has_append_only_file(&info) {
-        // A passed diagnosis shows its text without failing `postbox check`.
-        results.push(Diagnosis::passed(format!(
-            "warning: a restart of Redis can lose acknowledged events; hint: {}",
+        results.push(Diagnosis::warning(format!(
+            "a restart of Redis can lose acknowledged events; hint: {}",
             persistence::TURN_ON_FILE
         )));
     }

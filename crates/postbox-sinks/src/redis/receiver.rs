@@ -91,16 +91,16 @@ impl Receiver for Reloading<Server> {
     async fn diagnose(&self, subscription: &Subscription) -> Result<Vec<Diagnosis>, String> {
         let mut stream = Stream::connect(self, subscription).await?;
         let found = if !stream.exists().await? {
-            "warning: the stream does not exist, and the receiver will create it; hint: check `topics`".into()
+            Diagnosis::warning("the stream does not exist, and the receiver will create it; hint: check `topics`")
         } else if stream.state().await?.group.is_some() {
-            format!("the stream has the group {}", subscription.group)
+            Diagnosis::passed(format!("the stream has the group {}", subscription.group))
         } else {
-            format!("the receiver will create the group {}", subscription.group)
+            Diagnosis::passed(format!("the receiver will create the group {}", subscription.group))
         };
 
-        let mut results = vec![Diagnosis::passed(found)];
+        let mut results = vec![found];
         if !stream.has_scripts {
-            results.push(Diagnosis::passed("warning: reading is slower, and not bounded in bytes; hint: allow EVAL"));
+            results.push(Diagnosis::warning("reading is slower, and not bounded in bytes; hint: allow EVAL"));
         }
         results.extend(trim::diagnose(self, &subscription.topic).await);
 

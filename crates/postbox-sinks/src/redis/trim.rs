@@ -101,7 +101,7 @@ pub(super) async fn diagnose(server: &Reloading<Server>, key: &str) -> Option<Di
         Ok(problem) => problem?,
         Err(error) => error,
     };
-    Some(Diagnosis::passed(format!("warning: `read_retention` cannot trim the stream {key:?}: {problem}")))
+    Some(Diagnosis::warning(format!("`read_retention` cannot trim the stream {key:?}: {problem}")))
 }
 
 /// The connection for one pass over the streams, or for one check.

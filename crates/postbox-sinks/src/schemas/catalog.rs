@@ -188,8 +188,8 @@ impl Catalog {
             let name = loaded.name();
             let topics = self.topics_of(position, topics);
             if topics.is_empty() {
-                results.push(Diagnosis::passed(format!(
-                    "warning: the schema of {name} is not checked until an event shows its topic; hint: publish one, and \
+                results.push(Diagnosis::warning(format!(
+                    "the schema of {name} is not checked until an event shows its topic; hint: publish one, and \
                      run `postbox check` again"
                 )));
             }

@@ -57,14 +57,14 @@ impl Receiver for SqsSink {
 
         let mut results = vec![Diagnosis::passed("the queue exists")];
         if !reader.url.ends_with(".fifo") {
-            results.push(Diagnosis::passed(
-                "warning: a standard queue keeps no order; hint: use a FIFO queue, or order = \"sequence\"",
+            results.push(Diagnosis::warning(
+                "a standard queue keeps no order; hint: use a FIFO queue, or order = \"sequence\"",
             ));
         }
         if attributes.contains_key(&QueueAttributeName::RedrivePolicy) {
             // SQS counts each delivery that a crash leaves unacknowledged, and moves the message away at the policy's limit.
-            results.push(Diagnosis::passed(
-                "warning: the queue's redrive policy can take messages away after crashes of the receiver; hint: \
+            results.push(Diagnosis::warning(
+                "the queue's redrive policy can take messages away after crashes of the receiver; hint: \
                  remove it, or alert on its dead-letter queue",
             ));
         }

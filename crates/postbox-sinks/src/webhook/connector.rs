@@ -65,19 +65,17 @@ impl Connector for WebhookSink {
     }
 
     async fn diagnose(&self, destinations: &Destinations<'_>) -> Vec<Diagnosis> {
-        let warning = |text: String| Diagnosis::passed(format!("warning: {text}"));
-
         let mut results = Vec::new();
         if let Some(url) = &self.url {
             results.push(match self.client.probe(url).await {
-                Ok(Some(redirect)) => warning(redirect),
+                Ok(Some(redirect)) => Diagnosis::warning(redirect),
                 result => Diagnosis::connection(result.map(drop)),
             });
         }
 
         // Routes may name other servers, so they are checked even if `url` is unavailable.
         let of_routes = self.probe_urls(&destinations.fixed).await;
-        results.extend(of_routes.into_iter().map(|result| result.map_or_else(Diagnosis::failed, warning)));
+        results.extend(of_routes.into_iter().map(|result| result.map_or_else(Diagnosis::failed, Diagnosis::warning)));
         results
     }
 }

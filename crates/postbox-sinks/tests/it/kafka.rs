@@ -362,8 +362,9 @@ async fn auto_created_topics_use_no_attempt_full_tier() {
 
     let diagnose = async |sink: KafkaSink| within(sink.diagnose(&Destinations::new(vec![], false))).await;
     let found = diagnose(sink).await;
-    assert!(found.iter().all(|line| line.ok), "{found:?}");
-    assert!(found.last().unwrap().message.starts_with("warning: the brokers auto-create topics"), "{found:?}");
+    assert!(found.iter().all(|line| line.is_ok()), "{found:?}");
+    assert_eq!(found.last().unwrap().level, postbox_engine::Level::Warning, "{found:?}");
+    assert!(found.last().unwrap().message.starts_with("the brokers auto-create topics"), "{found:?}");
 
     let opted_out = sink_with(&kafka.bootstrap(), r#", "options": {"allow.auto.create.topics": "false"}"#);
     for quiet in [opted_out, sink_with(&Kafka::shared().bootstrap(), "")] {

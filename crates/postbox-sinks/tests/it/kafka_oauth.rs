@@ -76,7 +76,7 @@ async fn all_clients_of_a_sink_share_one_token() {
 
     // The admin client is authenticated too, or the check would add that it cannot read the configuration.
     let found = within(sink.diagnose(&Destinations::new(vec!["shared"], false))).await;
-    assert!(found.len() == 1 && found[0].ok, "{found:?}");
+    assert!(found.len() == 1 && found[0].is_ok(), "{found:?}");
     assert_eq!((messages_in("shared"), endpoint.issued()), (1, 1));
 }
 
@@ -152,5 +152,8 @@ async fn the_subject_of_the_token_needs_permissions() {
 
     // `app` also lacks DescribeConfigs on the cluster. Sending does not need it, so the check only adds a note.
     let found = within(sink.diagnose(&Destinations::new(vec![], false))).await;
-    assert!(found[1].ok && found[1].message.starts_with("cannot tell whether the brokers auto-create"), "{found:?}");
+    assert!(
+        found[1].is_ok() && found[1].message.starts_with("cannot tell whether the brokers auto-create"),
+        "{found:?}"
+    );
 }

@@ -17,7 +17,7 @@ pub use postbox_db::internal::admin::{
 #[cfg(any(feature = "dynamodb", feature = "mongodb"))]
 pub(crate) fn finding(result: Result<String, postbox_engine::SourceError>) -> Finding {
     match result {
-        Ok(what) => Finding { ok: true, what, remedy: None },
-        Err(error) => Finding { ok: false, what: error.problem().into(), remedy: error.hint().map(Into::into) },
+        Ok(what) => Finding::passed(what),
+        Err(error) => Finding { remedy: error.hint().map(Into::into), ..Finding::failed(error.problem().into()) },
     }
 }

@@ -25,9 +25,7 @@ pub async fn check(location: &Location, findings: &mut Vec<Finding>) {
         Ok(problems) => {
             findings.splice(..0, problems);
         }
-        Err(error) if findings.iter().all(|finding| finding.ok) => {
-            findings.push(Finding { ok: false, what: error.message, remedy: None })
-        }
+        Err(error) if findings.iter().all(Finding::is_ok) => findings.push(Finding::failed(error.message)),
         Err(_) => {} // the other check has reported why
     }
 }

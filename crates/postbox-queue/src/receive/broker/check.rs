@@ -9,6 +9,7 @@ use crate::database::link::Link;
 use crate::receive::decode::{self, Reading, Rules};
 use crate::roster::recognition::Recognition;
 use crate::store::event::{Outcome, QueueEvent};
+use postbox_db::internal::admin::Finding;
 use postbox_sinks::connector::Diagnosis;
 use postbox_sinks::internal::receive::{Fetched, Log, Subscription};
 use postbox_sinks::units::show_duration;
@@ -23,21 +24,21 @@ const NAME_CHARS_MAX: usize = 80;
 const HOUR_SECONDS: u64 = 3_600;
 
 impl Receiver {
-    pub async fn diagnose(&self) -> Vec<Diagnosis> {
+    pub async fn diagnose(&self) -> Vec<Finding> {
         let mut results = Vec::new();
         for topic in &self.settings.topics {
             let found = timeout(TIMEOUT, Box::pin(self.diagnose_topic(topic))).await;
             let found = found.unwrap_or_else(|_| Err("the broker does not respond; hint: check the network".into()));
 
-            for mut line in found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]) {
-                line.message = format!("topic {topic}: {}", line.message);
-                results.push(line);
+            for line in found.unwrap_or_else(|error| vec![Diagnosis::failed(error)]) {
+                results.push(Finding::new(line.level, line.message).about(format!("topic {topic}")));
             }
         }
 
         if let Some(registry) = &self.registry {
             let connected = registry.check().await;
-            results.push(connected.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected")));
+            let line = connected.map_or_else(Diagnosis::failed, |()| Diagnosis::passed("registry: connected"));
+            results.push(Finding::new(line.level, line.message));
         }
         results
     }
@@ -78,7 +79,7 @@ impl Receiver {
 
         warnings.sort();
         warnings.dedup();
-        results.extend(warnings.iter().map(|text| Diagnosis::passed(format!("warning: {text}"))));
+        results.extend(warnings.into_iter().map(Diagnosis::warning));
         Ok(results)
     }
 

@@ -309,7 +309,7 @@ impl Connector for QueueSink {
         let consumers = Vec::from_iter(self.stream.consumers_fed());
         // That is the usual state between `postbox setup` and an application's first start.
         if consumers.is_empty() && self.stream.sink_is_implicit {
-            return vec![Diagnosis::passed(format!("warning: {NO_SUBSCRIBER}"))];
+            return vec![Diagnosis::warning(NO_SUBSCRIBER)];
         }
         if consumers.is_empty() {
             return vec![Diagnosis::failed(NO_SUBSCRIBER)];

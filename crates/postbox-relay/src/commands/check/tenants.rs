@@ -29,18 +29,16 @@ pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failu
     if !reports.is_empty() {
         let hint = "`postbox check --tenant NAME` shows all findings of one tenant, and --json those of all";
         let what = format!("tenants: {} of {} pass", passed.len(), reports.len());
-        overall.findings.push(Finding {
-            ok: failed.is_empty(),
-            what,
-            remedy: (!failed.is_empty()).then(|| hint.into()),
-        });
+        let summary =
+            if failed.is_empty() { Finding::passed(what) } else { Finding::failed(what).with_remedy(hint.into()) };
+        overall.findings.push(summary);
     }
 
     if format.json {
         let of_tenants = reports.iter().flat_map(|(name, report)| to_json(name, report));
         print_json(&of_tenants.chain(overall.findings.iter().map(|finding| json!(finding))).collect())?;
     } else {
-        let problems = failed.iter().take(SHOWN_MAX).flat_map(labelled).filter(|finding| !finding.ok);
+        let problems = failed.iter().take(SHOWN_MAX).flat_map(labelled).filter(|finding| !finding.is_ok());
         let example = passed.iter().take(1).flat_map(labelled);
         let findings = problems.chain(example).chain(overall.findings.clone());
         print(&String::from_iter(findings.map(|finding| line(&finding))))?;
@@ -53,7 +51,7 @@ pub(super) async fn run(settings: &Settings, format: Format) -> Result<(), Failu
 }
 
 fn labelled((name, report): &(String, CheckReport)) -> Vec<Finding> {
-    let label = |finding: &Finding| Finding { what: format!("tenant {name}: {}", finding.what), ..finding.clone() };
+    let label = |finding: &Finding| finding.clone().about(format!("tenant {name}"));
     report.findings.iter().map(label).collect()
 }
 

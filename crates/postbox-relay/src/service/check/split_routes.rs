@@ -59,14 +59,14 @@ fn example_topics<'a>(rules: &'a [Rule], route: &Route) -> Vec<(&'a str, String)
 fn warning(stream: &str, aggregate_type: &str, first: &str, second: &str) -> Finding {
     let of_type = if aggregate_type == "*" { String::new() } else { format!(" of type {aggregate_type}") };
     let what = format!(
-        "stream {stream}: warning: the events of one aggregate{of_type} can go to several topics, \
+        "the events of one aggregate{of_type} can go to several topics, \
          such as {first} and {second}, and there is no order between topics"
     );
     let hint = "if a consumer needs their order, choose the topic by aggregate type alone, \
         as in `{ topic = \"{aggregate_type}\" }`, and give the events no `destination`";
 
     // A split is harmless if no consumer needs the order, so it does not fail the check.
-    Finding { ok: true, what, remedy: Some(hint.into()) }
+    Finding::warning(what).about(format!("stream {stream}")).with_remedy(hint.into())
 }
 
 #[cfg(test)]

@@ -53,7 +53,7 @@ pub(crate) fn assert_error(outcome: &Outcome, kind: SendErrorKind, text: &str) {
 pub(crate) async fn diagnostics(sink: &dyn Connector, name: &str) -> Vec<String> {
     // `false` says that the stream has no further topics with placeholders.
     let lines = sink.diagnose(&Destinations::new(vec![name], false)).await;
-    lines.into_iter().filter(|line| !line.ok).map(|line| line.message).collect()
+    lines.into_iter().filter(|line| !line.is_ok()).map(|line| line.message).collect()
 }
 
 /// The ids of the events that the destination has stored.

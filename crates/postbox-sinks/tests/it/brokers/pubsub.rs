@@ -69,7 +69,7 @@ fn a_publisher_that_may_not_look_up_its_topic_is_warned() {
         send_one(&sink, &topic.topic()).await.unwrap();
 
         let lines = sink.diagnose(&Destinations::new(vec![&topic.topic()], false)).await;
-        assert!(lines[1].ok && lines[1].message.contains("roles/pubsub.viewer"), "{lines:?}");
+        assert!(lines[1].is_ok() && lines[1].message.contains("roles/pubsub.viewer"), "{lines:?}");
     });
 }
 

@@ -28,7 +28,7 @@ pub(super) async fn run(connector: Arc<Connector>) -> Vec<Finding> {
     let mut findings = vec![finding(check_stream(aws).await), finding(check_state_table(aws, &outbox).await)];
     // Both checks can fail with the same message, which is then shown once.
     findings.dedup();
-    if findings.iter().any(|finding| !finding.ok) {
+    if findings.iter().any(|finding| !finding.is_ok()) {
         return findings;
     }
 
@@ -69,14 +69,13 @@ async fn check_replicas(aws: &Aws) -> Result<Option<Finding>, SourceError> {
         return Ok(None);
     }
 
-    Ok(Some(Finding {
-        ok: true,
-        what: format!(
-            "warning: table {name} has replicas, and replication can merge two writes of one item, which loses an event \
+    Ok(Some(
+        Finding::warning(format!(
+            "table {name} has replicas, and replication can merge two writes of one item, which loses an event \
              of item_per_aggregate"
-        ),
-        remedy: Some("write with item_per_event, or write only in the relay's region".into()),
-    }))
+        ))
+        .with_remedy("write with item_per_event, or write only in the relay's region".into()),
+    ))
 }
 
 async fn check_state_table(aws: &Aws, outbox: &Arc<dyn Outbox>) -> Result<String, SourceError> {
@@ -138,8 +137,8 @@ async fn check_positions(aws: &Aws, outbox: &Arc<dyn Outbox>) -> Result<Vec<Find
     }
 
     if leases.len() > READERS_MAX {
-        let warning = format!("warning: {} streams read the table, and AWS may throttle more than two", leases.len());
-        findings.push(finding(Ok(warning)));
+        let warning = format!("{} streams read the table, and AWS may throttle more than two", leases.len());
+        findings.push(Finding::warning(warning));
     }
     Ok(findings)
 }

@@ -38,7 +38,7 @@ async fn run_checks(source: &Arc<Mongodb>, findings: &mut Vec<Finding>) -> Resul
     // stream can still read the last inserts into a dropped collection.
     if leases.is_empty() || connection.outbox_id().await?.is_some() {
         findings.push(finding(Ok(check_change_stream(connection).await?)));
-        findings.push(finding(check_documents(source, connection).await));
+        findings.push(check_documents(source, connection).await.unwrap_or_else(|error| finding(Err(error))));
         findings.extend(check_tombstones(source, connection).await?);
         findings.extend(check_event_ids(source, connection).await?);
     }
@@ -67,34 +67,35 @@ async fn check_change_stream(connection: &Connection) -> Result<String, SourceEr
 }
 
 /// Fails if none of the newest documents is an event, because the fields then have other names.
-async fn check_documents(source: &Mongodb, connection: &Connection) -> Result<String, SourceError> {
+async fn check_documents(source: &Mongodb, connection: &Connection) -> Result<Finding, SourceError> {
     let events = source.sample().await?;
     let problems = Vec::from_iter(events.iter().filter_map(|event| event.unreadable()));
     let newest = connection.sample(NEWEST).await?;
 
     match (problems.first(), newest.first()) {
-        (_, None) => Ok("the collection is empty, so its fields cannot be checked".into()),
+        (_, None) => Ok(Finding::passed("the collection is empty, so its fields cannot be checked".into())),
         (Some(problem), _) if problems.len() == events.len() => {
             // Cuts off the part of the hint about restarting and retrying, which is meant for an event that is dead.
             let problem = problem.split(", restart the relay").next().unwrap_or_default();
             Err(refused(format!("none of the {} newest documents is an event: {problem}", events.len())))
         }
         (Some(problem), _) => {
-            Ok(format!("warning: {} of the newest documents are not events, for example: {problem}", problems.len()))
+            let what = format!("{} of the newest documents are not events, for example: {problem}", problems.len());
+            Ok(Finding::warning(what))
         }
         (None, Some(document)) => {
             let parser = source.parser().await?;
             let document = parser.read(document);
             if let (None, Some((name, _))) = (document.created_at(), document.found.entry(Field::CreatedAt)) {
-                return Ok(format!(
-                    "warning: the field {name:?} is not a time, so `begin` and --since cannot select by it; hint: write a \
+                return Ok(Finding::warning(format!(
+                    "the field {name:?} is not a time, so `begin` and --since cannot select by it; hint: write a \
                      date, or text with an offset"
-                ));
+                )));
             }
 
             let found = document.found;
             let pairs = Vec::from_iter(found.mapping().map(|(key, name)| format!("{key} = {name:?}")));
-            Ok(format!("fields of the newest document: {}", pairs.join(", ")))
+            Ok(Finding::passed(format!("fields of the newest document: {}", pairs.join(", "))))
         }
     }
 }
@@ -104,7 +105,7 @@ async fn check_tombstones(source: &Mongodb, connection: &Connection) -> Result<O
     let newest = connection.sample(NEWEST).await?;
 
     let has_minimized = newest.iter().any(|document| parser.read(document).is_minimized());
-    Ok(has_minimized.then(|| finding(Ok(format!("warning: {MINIMIZED}")))))
+    Ok(has_minimized.then(|| Finding::warning(MINIMIZED.to_string())))
 }
 
 /// Reports a field that looks like the event id, and may repeat.
@@ -120,18 +121,18 @@ async fn check_event_ids(source: &Mongodb, connection: &Connection) -> Result<Op
     let Some((name, _)) = doubtful else { return Ok(None) };
 
     let is_used_as_id = trusted.is_none_or(|trusted| trusted.iter().any(|known| known == name));
-    let text = if is_used_as_id {
-        format!(
-            "warning: the event id {name:?} has no unique index, and consumers drop an event whose id repeats; hint: create the \
+    let found = if is_used_as_id {
+        Finding::warning(format!(
+            "the event id {name:?} has no unique index, and consumers drop an event whose id repeats; hint: create the \
              index, or set event_id = \"_id\" in [source.mongodb] while no event is pending"
-        )
+        ))
     } else {
-        format!(
+        Finding::passed(format!(
             "the field {name:?} is not the event id, because it has no unique index; hint: to use it, set event_id before \
              the first event is sent"
-        )
+        ))
     };
-    Ok(Some(finding(Ok(text))))
+    Ok(Some(found))
 }
 
 /// Says what a new stream will do about the documents that precede it.
@@ -140,13 +141,12 @@ async fn check_first_start(source: &Mongodb, connection: &Connection) -> Result<
     if let Some(origin) = source.origin().await?
         && let Err(ReadError::Lost(_)) = connection.unread(&origin, 1).await
     {
-        return Ok(Some(Finding {
-            ok: true,
-            what:
-                "warning: the oplog no longer reaches back to `postbox migrate`, so a stream without `begin` will stop"
-                    .into(),
-            remedy: Some("start the relay once, and then run `postbox recover STREAM`".into()),
-        }));
+        return Ok(Some(
+            Finding::warning(
+                "the oplog no longer reaches back to `postbox migrate`, so a stream without `begin` will stop".into(),
+            )
+            .with_remedy("start the relay once, and then run `postbox recover STREAM`".into()),
+        ));
     }
 
     let count = connection.outbox.estimated_document_count().await.context("count the documents")?;
@@ -161,10 +161,7 @@ async fn check_first_start(source: &Mongodb, connection: &Connection) -> Result<
     // A done marker is a field with which another publisher marks a document as sent. postbox ignores it.
     Ok(Some(match names.find(|name| names::is_done_marker(name)) {
         None => finding(Ok(what)),
-        Some(marker) => Finding {
-            ok: true,
-            what: format!("warning: {what}, whatever their field {marker:?} says"),
-            remedy: Some("let the old publisher finish, and set begin = \"now\" under [stream.NAME]".into()),
-        },
+        Some(marker) => Finding::warning(format!("{what}, whatever their field {marker:?} says"))
+            .with_remedy("let the old publisher finish, and set begin = \"now\" under [stream.NAME]".into()),
     }))
 }

@@ -18,15 +18,15 @@ use std::sync::Arc;
 const SETTINGS_ACTION: &str = "read the server's settings";
 
 pub(crate) fn passed(what: String) -> Finding {
-    Finding { ok: true, what, remedy: None }
+    Finding::passed(what)
 }
 
 pub(crate) fn warning(what: &str, remedy: String) -> Finding {
-    Finding { ok: true, what: format!("warning: {what}"), remedy: Some(remedy) }
+    Finding::warning(what.into()).with_remedy(remedy)
 }
 
 pub(crate) fn failed(error: &SourceError) -> Finding {
-    Finding { ok: false, what: error.problem().into(), remedy: error.hint().map(Into::into) }
+    Finding { remedy: error.hint().map(Into::into), ..Finding::failed(error.problem().into()) }
 }
 
 /// The warning for side tables that lack the column `baseline`. In it, a stream stores what it relies on in its table,
@@ -67,7 +67,7 @@ async fn mysql_server(connection: &Connection) -> Result<Finding, SourceError> {
     let rows = connection.query(SETTINGS_ACTION, show_settings.into()).await?;
     let setting = |name: &str| rows.iter().find(|row| row.text(0) == name).map(|row| row.text(1)).unwrap_or_default();
 
-    let problem = |what: &str, remedy: &str| Finding { ok: false, what: what.into(), remedy: Some(remedy.into()) };
+    let problem = |what: &str, remedy: &str| Finding::failed(what.into()).with_remedy(remedy.into());
     if setting("read_only") != "OFF" {
         return Ok(problem("the server is read-only", "connect to the primary"));
     }

@@ -21,7 +21,7 @@ impl Shop {
         assert_eq!(error.hint(), Some("run `postbox recover main`"));
 
         assert!(self.admin().status().await.unwrap()[0].last_error.as_ref().unwrap().contains(reason));
-        assert!(self.admin().check().await.iter().any(|finding| !finding.ok && finding.what.contains(reason)));
+        assert!(self.admin().check().await.iter().any(|finding| !finding.is_ok() && finding.what.contains(reason)));
         self.admin().plan_recovery("main", resend).await.unwrap().unwrap()
     }
 
@@ -283,7 +283,7 @@ async fn lost_oplog_history_stops_the_stream_and_keeps_held_events_full_tier() {
 async fn a_standalone_server_and_a_view_are_refused() {
     let server = Mongod::start(&[]).unwrap();
     let findings = options(&url(&[server.port], "shop")).admin().unwrap().check().await;
-    assert!(!findings[0].ok && findings[0].remedy.as_ref().unwrap().contains("--replSet"), "{findings:?}");
+    assert!(!findings[0].is_ok() && findings[0].remedy.as_ref().unwrap().contains("--replSet"), "{findings:?}");
 
     let shop = Shop::new().await;
     shop.outbox().drop().await.unwrap();

@@ -310,7 +310,7 @@ async fn a_restored_dump_is_rebased_while_writers_run() {
         admin::check(&target.as_str().into(), None, "postbox", SECOND)
             .await
             .iter()
-            .any(|f| !f.ok && f.what.contains(HINT))
+            .any(|f| !f.is_ok() && f.what.contains(HINT))
     );
     assert_eq!(writer.query_one("SELECT count(*) FROM postbox.outbox", &[]).await.unwrap().get::<_, i64>(0), 21);
 

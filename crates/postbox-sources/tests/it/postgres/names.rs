@@ -71,7 +71,7 @@ async fn a_hostile_schema_name_beside_another_outbox(version: PgVersion) {
     assert_eq!((status[0].stream.as_str(), status[0].pending), ("main", 0));
     assert!(status[0].retry > 0);
     let findings = admin::check(&db.url.as_str().into(), None, SCHEMA, SECOND).await;
-    assert!(findings.iter().all(|f| f.ok), "{findings:?}");
+    assert!(findings.iter().all(|f| f.is_ok()), "{findings:?}");
 
     // The cursor now appears to come from another cluster.
     log.release().await.unwrap();

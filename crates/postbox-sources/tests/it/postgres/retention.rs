@@ -402,7 +402,11 @@ impl Ring {
     /// The problems that `check` reports for a relay with this retention.
     async fn problems(&self, seconds: u32) -> Vec<String> {
         let findings = admin::check(&self.db.url.as_str().into(), None, "postbox", SECOND * seconds).await;
-        findings.into_iter().filter(|f| !f.ok).map(|f| format!("{} {}", f.what, f.remedy.unwrap_or_default())).collect()
+        findings
+            .into_iter()
+            .filter(|f| !f.is_ok())
+            .map(|f| format!("{} {}", f.what, f.remedy.unwrap_or_default()))
+            .collect()
     }
 }
 

@@ -33,13 +33,13 @@ async fn file_errors_have_a_path_and_a_hint() {
     assert_error(&acquire_error(file.options("r")).await, Refused, &["shop.db", "not a SQLite database"]);
     assert_error(&migrate(&file.path, "postbox").unwrap_err(), Refused, &["not a SQLite database"]);
     let findings = admin::check(&file.path, "postbox").await;
-    assert!(findings.iter().any(|f| !f.ok && f.what.contains("not a SQLite database")), "{findings:?}");
+    assert!(findings.iter().any(|f| !f.is_ok() && f.what.contains("not a SQLite database")), "{findings:?}");
 
     std::fs::write(&file.path, "").unwrap();
     let error = acquire_error(file.options("r")).await;
     assert_error(&error, Refused, &["shop.db", "prefix \"postbox\" does not exist", "postbox migrate"]);
     let findings = admin::check(&file.path, "postbox").await;
-    assert!(findings.iter().any(|f| !f.ok && f.remedy.as_deref() == Some("postbox migrate")), "{findings:?}");
+    assert!(findings.iter().any(|f| !f.is_ok() && f.remedy.as_deref() == Some("postbox migrate")), "{findings:?}");
 
     migrate(&file.path, "postbox").unwrap();
     file.connect().execute("INSERT INTO postbox_migration VALUES ('outbox', 99, '', 0, NULL)", []).unwrap();
@@ -284,7 +284,7 @@ async fn a_recreated_outbox_needs_a_rebase() {
     let error = acquire_error(file.options("next")).await;
     assert_error(&error, SourceErrorKind::Refused, &["is at id 2", "recreated"]);
     let findings = admin::check(&file.path, "postbox").await;
-    let hint = findings.iter().find(|f| !f.ok).and_then(|f| f.remedy.clone()).unwrap();
+    let hint = findings.iter().find(|f| !f.is_ok()).and_then(|f| f.remedy.clone()).unwrap();
     assert!(error.to_string().contains(&format!("hint: run `{hint}`")), "{error}");
 
     db.execute(
@@ -378,7 +378,7 @@ async fn check_passes_a_healthy_file() {
     settle(&source, &claim, Verdict::Published).await;
 
     let findings = admin::check(&file.path, "postbox").await;
-    assert!(findings.len() >= 5 && findings.iter().all(|f| f.ok), "{findings:?}");
+    assert!(findings.len() >= 5 && findings.iter().all(|f| f.is_ok()), "{findings:?}");
 
     file.connect().query_row("PRAGMA journal_mode = DELETE", [], |_| Ok(())).unwrap_err(); // the relay has it open
     source.release().await.unwrap();
@@ -388,5 +388,5 @@ async fn check_passes_a_healthy_file() {
     });
 
     let findings = admin::check(&file.path, "postbox").await;
-    assert!(findings.iter().any(|f| !f.ok && f.what.contains("journal_mode")), "{findings:?}");
+    assert!(findings.iter().any(|f| !f.is_ok() && f.what.contains("journal_mode")), "{findings:?}");
 }

@@ -68,7 +68,7 @@ async fn two_outboxes_in_one_file_and_an_odd_name() {
     in_time(source.acquire()).await.unwrap();
     assert_eq!(publish(&source, 1).await, ["odd 1"]);
     assert_eq!(postbox_sources::sqlite::admin::status(&file.path, odd).await.unwrap()[0].pending, 0);
-    assert!(postbox_sources::sqlite::admin::check(&file.path, odd).await.iter().all(|finding| finding.ok));
+    assert!(postbox_sources::sqlite::admin::check(&file.path, odd).await.iter().all(|finding| finding.is_ok()));
 }
 
 #[test]

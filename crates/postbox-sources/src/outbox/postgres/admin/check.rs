@@ -32,7 +32,7 @@ pub async fn check(
     if let Some(listen_url) = listen_url {
         findings.push(match connect_admin(listen_url).await {
             Ok(session) if session.is_shared() => {
-                Finding { remedy: Some(SHARED_LISTEN_URL_HINT.into()), ..good(format!("warning: {SHARED_LISTEN_URL}")) }
+                Finding::warning(SHARED_LISTEN_URL.to_string()).with_remedy(SHARED_LISTEN_URL_HINT.into())
             }
             Ok(_) => good("listen_url: connected".into()),
             Err(error) => bad(format!("listen_url: {}", error.message), None),
@@ -145,12 +145,9 @@ fn missing_features(version: i32) -> String {
 /// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.
 async fn check_protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     if migrate::version(session, schema).await? < 2 {
-        let what =
-            "warning: rejecting rows with an explicit txid or bin, which are never published, needs schema version 2";
-        findings.push(Finding {
-            remedy: Some("upgrade all relays, then run: postbox migrate".into()),
-            ..good(what.into())
-        });
+        let what = "rejecting rows with an explicit txid or bin, which are never published, needs schema version 2";
+        findings
+            .push(Finding::warning(what.into()).with_remedy("upgrade all relays, then run: postbox migrate".into()));
     }
 
     let doing = "inspect the outbox table";
@@ -178,7 +175,7 @@ pub(crate) async fn blocking_problem(url: &PostgresUrl, schema: &str) -> Option<
     if let Err(error) = check_requirements(url, schema, &mut findings).await {
         findings.push(bad(error.message, None));
     }
-    findings.into_iter().find(|finding| !finding.ok)
+    findings.into_iter().find(|finding| !finding.is_ok())
 }
 
 /// Checks the requirements of every relay. Returns `None` if further checks are pointless.
@@ -339,9 +336,9 @@ fn relay_privileges(schema: &str, partition_names: Vec<String>) -> Vec<Privilege
 }
 
 fn good(what: String) -> Finding {
-    Finding { ok: true, what, remedy: None }
+    Finding::passed(what)
 }
 
 fn bad(what: String, remedy: Option<String>) -> Finding {
-    Finding { ok: false, what, remedy }
+    Finding { remedy, ..Finding::failed(what) }
 }

@@ -84,7 +84,7 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
                 let what = format!("{shown}: missing: column {schema}_{}.{}", object.table, object.name);
                 bad(what, Some("rename it back, or restore it with ALTER TABLE"))
             } else {
-                good(format!("warning: {shown}: {}", ledger::damaged(&[format!("{schema}_{}", object.name)])))
+                Finding::warning(format!("{shown}: {}", ledger::damaged(&[format!("{schema}_{}", object.name)])))
             });
         }
     }
@@ -92,9 +92,9 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
 }
 
 fn good(what: impl Into<String>) -> Finding {
-    Finding { ok: true, what: what.into(), remedy: None }
+    Finding::passed(what.into())
 }
 
 fn bad(what: impl Into<String>, remedy: Option<&str>) -> Finding {
-    Finding { ok: false, what: what.into(), remedy: remedy.map(Into::into) }
+    Finding { remedy: remedy.map(Into::into), ..Finding::failed(what.into()) }
 }

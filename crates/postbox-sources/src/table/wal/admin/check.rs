@@ -134,11 +134,9 @@ async fn check_changes(session: &Session, plan: &Plan) -> Result<Option<Finding>
     let coverage = plan.publication.coverage(&session.connection).await?;
     if let Some(problem) = tracker::problem(&plan.publication, coverage.as_ref(), &stored.membership, baseline.as_ref())
     {
-        return Ok(Some(Finding {
-            ok: false,
-            what: format!("events may be missing: {problem}"),
-            remedy: Some(format!("let a relay save what the slot still has, and then run `postbox recover {stream}`")),
-        }));
+        return Ok(Some(Finding::failed(format!("events may be missing: {problem}")).with_remedy(format!(
+            "let a relay save what the slot still has, and then run `postbox recover {stream}`"
+        ))));
     }
 
     // The publication is complete now, but it may have left inserts out at some time since the baseline.
