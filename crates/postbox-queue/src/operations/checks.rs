@@ -57,19 +57,18 @@ impl Queue {
         Ok(problems.map(|what| Finding::failed(what).with_remedy("run `postbox repair`".into())).collect())
     }
 
-    /// Warns of each configured consumer that the database does not list.
-    async fn unregistered_consumers(&self) -> Result<Vec<Finding>, SourceError> {
-        let warning = |what: &str| Finding::warning(what.into()).with_remedy(MIGRATE_HINT.into());
-        let mut warnings = Vec::new();
-
+    /// Warns of the configured consumers that the database does not list. One migration registers all of them.
+    async fn unregistered_consumers(&self) -> Result<Option<Finding>, SourceError> {
         let registered = self.consumers().await?;
-        for name in &self.consumers {
-            if registered.iter().all(|status| status.consumer != *name) {
-                let what = format!("consumer {name} is not registered yet, so its workers cannot start");
-                warnings.push(warning(&what));
-            }
-        }
-        Ok(warnings)
+        let names = self.consumers.iter().map(String::as_str);
+        let missing = Vec::from_iter(names.filter(|name| registered.iter().all(|status| status.consumer != *name)));
+
+        let what = match &missing[..] {
+            [] => return Ok(None),
+            [name] => format!("consumer {name} is not registered yet, so its workers cannot start"),
+            _ => format!("consumers {} are not registered yet, so their workers cannot start", missing.join(", ")),
+        };
+        Ok(Some(Finding::warning(what).with_remedy(MIGRATE_HINT.into())))
     }
 
     /// Writing no rows tests the privileges, and that the server accepts writes.

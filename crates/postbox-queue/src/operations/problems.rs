@@ -86,7 +86,8 @@ impl ConsumerStatus {
         // A receiver that waits with its consumer has a problem of the workers' kind.
         let stall = stall.as_ref().filter(|_| self.may_replace.is_none());
         let stall = receiver.as_ref().zip(stall).map(|(receiver, cause)| {
-            Finding::failed(format!("consumer {consumer}: receiver {receiver} makes no progress: {cause}"))
+            Finding::failed(format!("receiver {receiver} makes no progress: {cause}"))
+                .about(format!("consumer {consumer}"))
                 .with_remedy("the receiver keeps trying, and this report ends with its next success".into())
         });
 

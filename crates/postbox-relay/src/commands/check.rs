@@ -15,6 +15,7 @@ use serde_json::json;
 #[command(after_help = "\
 Checks the configured topics, and up to 25 destinations of failed and recent events. Changes nothing and sends no event.
 Each line begins with ok, WARN or FAIL. Only FAIL changes the exit code.
+A warning or failure that several streams, consumers or topics share is reported once, with all their names.
 With [tenants], it checks each tenant, and shows the problems of the worst first.
 
 Examples:

@@ -2,6 +2,7 @@
 //!
 //! A shard is a subset of a stream's aggregates, and its owner is the relay that serves it.
 
+mod causes;
 mod split_routes;
 
 use super::preview;
@@ -75,6 +76,10 @@ impl CheckReport {
     pub(crate) fn problems(&self) -> usize {
         self.findings.iter().filter(|finding| !finding.is_ok()).count()
     }
+
+    fn with_each_cause_once(self) -> CheckReport {
+        CheckReport { findings: causes::merge(self.findings), misconfigured: self.misconfigured }
+    }
 }
 
 impl Service {
@@ -113,7 +118,9 @@ impl Service {
             report.add(self.check_progress(database).await);
         }
         for queue in self.settings.queues() {
-            report.add(self.check_queue(queue).await);
+            if !Box::pin(self.fails_with_outbox(queue, &healthy)).await {
+                report.add(self.check_queue(queue).await);
+            }
         }
 
         // A consumer that streams feed directly has no broker.
@@ -133,7 +140,19 @@ impl Service {
                 self.blocking(|settings| streams::build_wrapped(settings, &|sink| sink).map(|_| Vec::new())).await,
             );
         }
-        report
+        report.with_each_cause_once()
+    }
+
+    /// Whether neither a queue nor the outbox beside it can be read, as when their database is unreachable or has no
+    /// schema. The outbox's check has then reported the cause. `healthy` names the sources that have passed.
+    async fn fails_with_outbox(&self, queue: Database<'_>, healthy: &[Option<&str>]) -> bool {
+        let outbox = self.settings.databases().into_iter().find(|outbox| outbox.name == queue.name);
+        let Some(outbox) = outbox.filter(|outbox| !healthy.contains(&outbox.name)) else { return false };
+
+        let Ok(outbox) = self.admin(outbox) else { return false };
+        let Ok(queue) = self.queue(queue) else { return false };
+
+        outbox.status().await.is_err() && queue.consumers().await.is_err()
     }
 
     /// Like `check`, without the sinks, for a configuration with one database.
@@ -143,7 +162,7 @@ impl Service {
         let mut report = CheckReport::default();
         report.add(self.check_source(database).await);
         if report.problems() > 0 {
-            return report;
+            return report.with_each_cause_once();
         }
 
         report.add(self.check_progress(database).await);
@@ -153,7 +172,7 @@ impl Service {
         report.findings.extend(self.check_stored_consumers().await);
         report.findings.extend(self.check_expiry().await);
         report.findings.extend(self.check_exposure().await);
-        report
+        report.with_each_cause_once()
     }
 
     /// Looks for expired inbox ids, receipts and queue records that were not deleted. It only warns, because such rows
@@ -225,14 +244,7 @@ impl Service {
             findings.extend(check_dead_events(database, &first.stream, &status));
         }
 
-        // Findings do not name the shard, so the shards of one stream can give identical ones.
-        for shard in &status {
-            if let Some(finding) = check_shard(database, shard, &errors)
-                && !findings.contains(&finding)
-            {
-                findings.push(finding);
-            }
-        }
+        findings.extend(status.iter().filter_map(|shard| check_shard(database, shard, &errors)));
         Ok(findings)
     }
 
@@ -281,6 +293,8 @@ impl Service {
                 let of_source = if sample { self.check_stream(name, stream, &route).await? } else { Vec::new() };
                 return Ok([of_source, vec![Finding::warning(what).with_remedy(missing.remedy)]].concat());
             }
+            // The subscribers are stored in the source's database, whose own check has failed.
+            _ if !sample && stream.sink_is_implicit && self.settings.fills_queues(name) => Vec::new(),
             // The consumers in an older queue cannot be read, and another check asks for its migration.
             _ if self.settings.fills_queues(name) && self.has_outdated_queue().await => Vec::new(),
             _ => sink.diagnose(&Destinations::new(fixed, route.has_templates())).await,

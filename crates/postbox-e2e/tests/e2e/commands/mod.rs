@@ -2,6 +2,8 @@
 
 #[cfg(feature = "server-tests")]
 mod bad_input;
+#[cfg(feature = "server-tests")]
+mod check;
 mod command_line;
 pub(crate) mod erase;
 mod events;
