@@ -92,33 +92,38 @@ function byState(counts) {
  * @param {Session} session
  * @param {Verb} verb
  * @param {URLSearchParams} selection
+ * @param {string} subject Says what the selection stands for, if its filters do not.
  */
-function confirmOperation(session, verb, selection) {
+function confirmOperation(session, verb, selection, subject) {
   const { label, done } = VERBS[verb];
   const isConsumer = session.consumers.includes(selection.get("stream") ?? "");
   const effect = (isConsumer && CONSUMER_EFFECTS[verb]) || VERBS[verb].effect;
   const filters = h("p", "chips", ...[...selection].map((filter) => h("code", "", filterText(session, filter))));
   const count = h("div", { role: "status" }, h("p", "muted", "Counting the matching events…"));
   const confirm = h("button", { className: verb === "discard" ? "danger" : "primary", disabled: true }, label);
-  let expected = 0;
+  /** @type {{ expected: number, fingerprint?: string }} */
+  let counted = { expected: 0 };
   async function preview() {
     try {
-      const { total, affected, unaffected, overtaken, notes = [] } = await get(`operations/${verb}`, selection);
+      const found = await get(`operations/${verb}`, selection);
+      const { total, affected, unaffected, overtaken, fingerprint, notes = [] } = found;
       const others = byState(unaffected) && hint(`not affected: ${byState(unaffected)}.`);
       const summary = total ? `${events(total)} (${byState(affected)})` : `No matching event to ${verb}`;
       const early = affected.early ?? 0;
       update(count, h("p", "total", summary), total > early && hint(effect), early > 0 && hint(EARLY_EFFECT), others);
-      count.append(...notes.map((note) => h("p", "muted", note)));
+      count.append(...notes.map(hint));
       if (early > 0 || overtaken > 0) confirm.className = "danger";
       update(confirm, `${label} ${events(total)}`);
-      [expected, confirm.disabled] = [total, total === 0];
+      counted = { expected: total, fingerprint };
+      confirm.disabled = total === 0;
     } catch (error) {
       update(count, errorBox(asFailure(error)));
     }
   }
-  ask(`${label} events`, [tenantLabel(session), filters, count], confirm, async (author) => {
+  const content = [tenantLabel(session), subject && h("code", "wrap", subject), filters, count];
+  ask(`${label} events`, content, confirm, async (author) => {
     try {
-      const { is_finished, changed } = await post(`operations/${verb}`, selection, { expected, ...author });
+      const { is_finished, changed } = await post(`operations/${verb}`, selection, { ...counted, ...author });
       if (!is_finished) return "The operation is still running. The Operations page shows its progress.";
       return changed ? `${done} ${events(changed)}` : "Nothing was changed: the events are in other states by now.";
     } catch (error) {
@@ -145,8 +150,8 @@ function changeButton(session, properties, label) {
  * @param {Verb} verb
  * @param {URLSearchParams} selection
  */
-export function operationButton(session, verb, selection, suffix = "") {
-  const onclick = () => confirmOperation(session, verb, selection);
+export function operationButton(session, verb, selection, { suffix = "", subject = "" } = {}) {
+  const onclick = () => confirmOperation(session, verb, selection, subject);
   const className = verb === "retry" ? "primary" : "";
   return changeButton(session, { id: `${verb}?${selection}`, className, onclick }, VERBS[verb].label + suffix);
 }

@@ -60,7 +60,7 @@ export function get(path, parameters) {
 /**
  * @param {string} path
  * @param {URLSearchParams | undefined} parameters
- * @param {{ expected?: number, operator: string, reason: string }} body
+ * @param {{ expected?: number, fingerprint?: string, operator: string, reason: string }} body
  * @returns {Promise<{ is_finished?: boolean, changed?: number | null }>}
  */
 export function post(path, parameters, body) {

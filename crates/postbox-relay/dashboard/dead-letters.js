@@ -3,7 +3,7 @@
 import { operationButton } from "./actions.js";
 import { get, poll } from "./api.js";
 import { badge, empty, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
-import { eventType, events, number, time } from "./format.js";
+import { eventType, events, number, shortened, time } from "./format.js";
 
 const TYPES_SHOWN_MAX = 5;
 const GROUPS_SHOWN_MAX = 100;
@@ -12,23 +12,22 @@ const GROUPS_SHOWN_MAX = 100;
  * @param {Session} session
  * @param {DeadGroup} group
  */
-function groupCard(session, { stream, error, stack, count, event_types, oldest_written_at, newest_written_at }) {
-  const selection = new URLSearchParams({ stream, state: "dead", error_pattern: error });
+function groupCard(session, group) {
+  const { id, stream, error, stack, count, event_types, oldest_written_at, newest_written_at } = group;
+  const selection = new URLSearchParams({ stream, state: "dead", group: id });
   const hidden = event_types.length - TYPES_SHOWN_MAX;
   const shown = event_types.slice(0, TYPES_SHOWN_MAX).map(eventType);
   const types = shown.join(", ") + (hidden > 0 ? ` and ${hidden} more` : "");
   const period = count > 1 ? [time(oldest_written_at), " to ", time(newest_written_at)] : [time(newest_written_at)];
   const origin = session.consumers.includes(stream) ? `consumer ${stream} · received` : `stream ${stream} · written`;
   const summary = h("p", "muted", `${types} · ${origin} `, ...period);
-  // No filter selects exactly the events without an error text.
-  const tools = error
-    ? [
-        searchLink(selection, `Show ${events(count)}`),
-        operationButton(session, "retry", selection),
-        operationButton(session, "discard", selection),
-      ]
-    : [searchLink({ stream, state: "dead" }, "Show all dead events")];
-  const text = h("div", "", h("h2", "", error || "No error was stored"), summary);
+  const title = shortened(error) || "No error was stored";
+  const tools = [
+    searchLink(selection, `Show ${events(count)}`),
+    operationButton(session, "retry", selection, { subject: title }),
+    operationButton(session, "discard", selection, { subject: title }),
+  ];
+  const text = h("div", "", h("h2", { title: error }, title), summary);
   const frames = stack && h("pre", { tabIndex: 0, ariaLabel: "Stack of the newest event" }, stack);
   return h("section", "card group", badge("dead", number(count)), text, h("div", "tools", ...tools), frames);
 }
@@ -43,9 +42,9 @@ function retryAllButtons(session, groups, isTruncated) {
   const names = [...new Set(groups.map((group) => group.stream))];
   const buttons = names.flatMap((stream) => {
     const own = groups.filter((group) => group.stream === stream);
-    const isCovered = own.length === 1 && own[0].error !== "" && !isTruncated;
+    const isCovered = own.length === 1 && !isTruncated;
     const selection = new URLSearchParams({ stream, state: "dead" });
-    return isCovered ? [] : operationButton(session, "retry", selection, ` all of ${stream}`);
+    return isCovered ? [] : operationButton(session, "retry", selection, { suffix: ` all of ${stream}` });
   });
 
   return buttons.length > 0 && h("div", "tools", ...buttons);
@@ -61,7 +60,7 @@ export function showDeadLetters({ root, session, signal }) {
     update(
       list,
       ...errors.map(errorBox),
-      is_truncated && hint("only the newest dead events are grouped. Retry and discard count all that match."),
+      is_truncated && hint("only the newest dead events are grouped, and the buttons of a group leave out older ones."),
       retryAllButtons(session, groups, is_truncated),
       ...groups.slice(0, GROUPS_SHOWN_MAX).map((group) => groupCard(session, group)),
       groups.length > GROUPS_SHOWN_MAX &&

@@ -118,7 +118,7 @@ function bulkButtons(session, selection, { events, has_more, errors }) {
   const states = events.map((event) => event.state).filter((state) => state !== "early" || selectsEarly);
   const verbs = selection.size ? [...new Set(states.flatMap(verbsFor))] : [];
   /** @param {URLSearchParams} chosen */
-  const buttons = (chosen) => verbs.map((verb) => operationButton(session, verb, chosen, " all matching"));
+  const buttons = (chosen) => verbs.map((verb) => operationButton(session, verb, chosen, { suffix: " all matching" }));
   if (selection.has("stream") || verbs.length === 0) return buttons(selection);
   if (session.consumers.length === 0) {
     const needsStream = (/** @type {number} */ n) => verbs[n] === "replay" && session.streams.length > 1;

@@ -11,6 +11,16 @@ const TIME = new Intl.DateTimeFormat("en", {
   hourCycle: "h23",
 });
 
+const SHOWN_CHARS_MAX = 300;
+
+/**
+ * The start of a text that may be too long to read.
+ * @param {string} text
+ */
+export function shortened(text) {
+  return text.length > SHOWN_CHARS_MAX ? `${text.slice(0, SHOWN_CHARS_MAX)}…` : text;
+}
+
 /** @param {number} value */
 export function number(value) {
   return value.toLocaleString("en", { maximumFractionDigits: value < 10 ? 2 : 0 });

@@ -2,12 +2,12 @@
 
 import { get, poll } from "./api.js";
 import { badge, empty, errorBox, h, heading, table, update } from "./dom.js";
-import { number, streamLabel, time } from "./format.js";
+import { number, shortened, streamLabel, time } from "./format.js";
 
 /** @param {Operation} operation */
 function row({ at, verb, events, stream, selection, who, why }) {
   const count = ["pause", "resume", "seek"].includes(verb) ? "" : number(events);
-  return [time(at), badge("", verb), count, stream, who, h("span", "wrap", why), h("code", "wrap", selection)];
+  return [time(at), badge("", verb), count, stream, who, h("span", "wrap", why), h("code", "wrap", shortened(selection))];
 }
 
 /** @param {Page} page */

@@ -211,6 +211,7 @@ interface EventDetail extends EventSummary {
 }
 
 interface DeadGroup {
+  id: string;
   stream: string;
   error: string;
   stack: string | null;
@@ -249,6 +250,7 @@ interface Responses {
     affected: Record<string, number>;
     unaffected: Record<string, number>;
     overtaken: number;
+    fingerprint?: string;
     notes?: string[];
   };
 }

@@ -23,6 +23,14 @@ pub(crate) fn line(text: &str) -> String {
     escape(text, &[])
 }
 
+/// The first `chars_max` characters of a text, followed by `...` if it has more.
+pub(crate) fn shortened(text: &str, chars_max: usize) -> String {
+    match text.char_indices().nth(chars_max) {
+        Some((end, _)) => format!("{}...", &text[..end]),
+        None => text.to_owned(),
+    }
+}
+
 /// A JSON document with the same value. JSON allows C1 controls inside strings, and carriage returns between tokens.
 pub(crate) fn json(text: &str) -> String {
     escape(&text.replace('\r', ""), &['\n', '\t'])

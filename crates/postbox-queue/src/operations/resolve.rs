@@ -66,11 +66,14 @@ pub(super) fn require_supported(act: &Act) -> Result<(), SourceError> {
 /// An event with a reused id may be a repeat. So a retry includes it only if it names the event's id or quotes its error.
 /// One that has stepped aside returns by itself, and would lose its place through a retry.
 pub(super) fn state_sql(act: &Act, filter: &Filter) -> String {
-    if act.verb != Verb::Retry || !act.selection.events.is_empty() {
+    // Ids that come with a pattern are those of a group of dead events, which the operator has not named one by one.
+    let has_pattern = matches!(filter.error, Some(ErrorMatch::Pattern(_)));
+    let names_events = !act.selection.events.is_empty() && !has_pattern;
+    if act.verb != Verb::Retry || names_events {
         return "state".into();
     }
 
-    let quotes_error = filter.error.as_ref().is_some_and(|error| !matches!(error, ErrorMatch::Pattern(_)));
+    let quotes_error = filter.error.is_some() && !has_pattern;
     format!(
         "CASE
            WHEN {IS_ASIDE} THEN 'aside'

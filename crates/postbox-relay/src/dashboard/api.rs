@@ -101,9 +101,12 @@ async fn series(State(app): State<Arc<App>>, mut parameters: Parameters) -> Json
 async fn events(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     let limit = parameters.limit()?;
+    let group = parameters.one("group")?;
 
     let search = async {
-        let (selection, filter) = parameters.into_search(&app, &service).await?;
+        let (mut selection, mut filter) = parameters.into_search(&app, &service).await?;
+        Box::pin(service.narrow_to_group(group.as_deref(), &mut selection, &mut filter)).await?;
+
         // A stream or consumer has one database. Without one, the search covers every outbox and queue.
         let databases = if selection.stream.is_some() { 1 } else { service.settings.stores().len() };
         // The extra event shows whether there are more.
@@ -197,7 +200,7 @@ async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -
 
     let query = async {
         // This filter matches all events, and only carries the query timeout.
-        let groups = service.dead_groups(&app.filter()).await?;
+        let groups = service.dead_groups(None, &app.filter()).await?;
         App::split_errors(groups, service.settings.stores().len())
     };
     let (dead, errors) = app.query(query).await?;

@@ -23,6 +23,8 @@ const REASON_CHARS_MAX: usize = 1_000;
 pub(super) struct Body {
     /// The count that the operator has confirmed.
     expected: Option<u64>,
+    /// The fingerprint of the preview that the operator has confirmed. Only the preview of a group has one.
+    fingerprint: Option<String>,
     operator: Option<String>,
     reason: Option<String>,
 }
@@ -69,12 +71,14 @@ async fn plan<'a>(
         Verb::Replay => (parameters.one("to")?, parameters.parsed("rate", parse_rate)?),
         _ => (None, None),
     };
+    let group = parameters.one("group")?;
 
     app.query(async {
         let (selection, filter) = parameters.into_search(app, service).await?;
         let operator = body.who();
         let reason = body.reason.clone();
-        let request = OperationRequest { verb, selection, filter, to, rate, from_archive: false, operator, reason };
+        let request =
+            OperationRequest { verb, selection, filter, group, to, rate, from_archive: false, operator, reason };
         Ok(service.plan_operation(request, &mut |_| ()).await?)
     })
     .await
@@ -102,6 +106,9 @@ pub(super) async fn preview(
     if !notes.is_empty() {
         preview["notes"] = json!(notes);
     }
+    if let Some(fingerprint) = &plan.fingerprint {
+        preview["fingerprint"] = json!(fingerprint);
+    }
     Ok(Json(preview))
 }
 
@@ -125,6 +132,10 @@ pub(super) async fn execute(
     if plan.total() > expected {
         let error = conflict(format!("{} events match now, but only {expected} were confirmed", plan.total()));
         return Err(error.hint("confirm the new count, or add an end time to the selection"));
+    }
+    if body.fingerprint.is_some() && body.fingerprint != plan.fingerprint {
+        let error = conflict("the group has changed since its events were counted".into());
+        return Err(error.hint("confirm the new count"));
     }
 
     // The task outlives the request, so that a closed tab does not leave the operation half done.

@@ -11,6 +11,8 @@ use postbox_sources::admin::{ErrorMatch, Filter};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher};
+use uuid::Uuid;
 
 /// Only this many of the newest dead events are grouped, which bounds time and memory.
 const GROUPED_EVENTS_MAX: usize = 5_000;
@@ -18,9 +20,12 @@ const GROUPED_EVENTS_MAX: usize = 5_000;
 /// The dead events of one stream or consumer that have the same error.
 #[derive(Debug, Serialize)]
 pub(crate) struct DeadGroup {
+    /// Selects the group. It stays the same for as long as `stream` and `error` do.
+    pub(super) id: String,
     pub(crate) stream: String,
-    /// A pattern that selects the group.
-    error: String,
+    /// The group's title: the first line of its errors, with `*` for the values in which they differ. No other group of
+    /// the stream has the same title.
+    pub(super) error: String,
     count: usize,
     event_types: BTreeSet<String>,
     oldest_written_at: String,
@@ -28,6 +33,8 @@ pub(crate) struct DeadGroup {
     /// The whole error of the newest event. Its later lines may quote a payload.
     #[serde(skip)]
     pub(crate) newest_error: String,
+    #[serde(skip)]
+    pub(super) events: Vec<Uuid>,
 }
 
 pub(crate) struct DeadGroups {
@@ -38,8 +45,13 @@ pub(crate) struct DeadGroups {
 }
 
 impl Service {
-    pub(crate) async fn dead_groups(&self, filter: &Filter) -> Result<Partial<DeadGroups>, Error> {
-        let dead = Selection { states: vec!["dead".into()], ..Selection::default() };
+    /// The groups of one stream or consumer, or else of all.
+    pub(crate) async fn dead_groups(
+        &self,
+        stream: Option<String>,
+        filter: &Filter,
+    ) -> Result<Partial<DeadGroups>, Error> {
+        let dead = Selection { states: vec!["dead".into()], stream, ..Selection::default() };
         // The extra event shows whether older ones were left out.
         let listed = self.list(&dead, filter, GROUPED_EVENTS_MAX + 1).await?;
 
@@ -78,19 +90,23 @@ fn group_equal(members: &[&Member<'_>]) -> Vec<DeadGroup> {
 
 fn group_similar(members: &[&Member<'_>]) -> Vec<DeadGroup> {
     let mut groups = Vec::new();
+    let mut ungrouped: BTreeSet<&str> = BTreeSet::new();
 
     for similar in partition(members.iter().copied(), words_without_values).into_values() {
         let pattern = common_pattern(&similar);
         let filter = ErrorMatch::Pattern(pattern.clone());
         let selected = members.iter().filter(|member| filter.matches(&member.line));
 
-        // `*` also matches words that are not values. Discarding a group must not discard the events of another.
+        // `*` also matches words that are not values, and a title must not describe the events of another group.
         if similar.len() > 1 && selected.count() == similar.len() {
             groups.push(summarize(pattern, &similar));
         } else {
-            groups.extend(group_equal(&similar));
+            ungrouped.extend(similar.iter().map(|member| member.line.as_str()));
         }
     }
+
+    let others = Vec::from_iter(members.iter().copied().filter(|member| ungrouped.contains(member.line.as_str())));
+    groups.extend(group_equal(&others));
     groups
 }
 
@@ -111,6 +127,7 @@ fn summarize(pattern: String, members: &[&Member<'_>]) -> DeadGroup {
     let times = members.iter().map(|member| &member.event.written_at);
 
     DeadGroup {
+        id: fingerprint(&(&newest.stream, &pattern)),
         stream: newest.stream.clone(),
         error: pattern,
         count: members.len(),
@@ -118,7 +135,16 @@ fn summarize(pattern: String, members: &[&Member<'_>]) -> DeadGroup {
         oldest_written_at: times.clone().min().cloned().unwrap_or_default(),
         newest_written_at: times.max().cloned().unwrap_or_default(),
         newest_error: newest.error.clone().unwrap_or_default(),
+        events: members.iter().filter_map(|member| member.event.event_id.parse().ok()).collect(),
     }
+}
+
+/// A short text that stands for a value of any size. It is not stored, so it may differ between releases.
+pub(super) fn fingerprint(value: &impl Hash) -> String {
+    let mut hasher = DefaultHasher::new();
+    value.hash(&mut hasher);
+
+    format!("{:016x}", hasher.finish())
 }
 
 /// The error's first line, with `*` for each number of bytes. Otherwise every oversized event would be a group of its own.
@@ -218,6 +244,11 @@ mod tests {
     fn no_pattern_selects_the_events_of_another_group() {
         let errors = ["invalid order 1", "invalid order 2", "invalid order total"];
         assert_eq!(groups("billing", &errors), errors.map(|error| format!("1 {error}")));
+    }
+
+    #[test]
+    fn equal_errors_are_one_group_even_if_one_names_its_aggregate() {
+        assert_eq!(groups("billing", &["no rate for ada", "no rate for ada"]), ["2 no rate for ada"]);
     }
 
     #[test]

@@ -15,6 +15,7 @@ mod destinations;
 mod erase;
 mod error;
 mod events;
+mod group_selection;
 mod leftovers;
 mod maintenance;
 mod membership;

@@ -3,11 +3,13 @@
 //! A retry sends failed events again, a discard gives them up, and a replay resends published ones. An `Act` is such an
 //! operation as the database's `Admin` takes it.
 
+use super::dead_groups::fingerprint;
 use super::error::Error;
 use super::search::{self, FAILED_STATES};
 use super::sources::Service;
 use super::timers::DELAYED;
 use crate::config::{Database, show_duration};
+use crate::escape;
 use postbox_queue::internal::REUSED_ID;
 use postbox_sources::acts::{Act, Counts, Done, INCLUDED_RETRY, Moment, Selection, Verb};
 use postbox_sources::admin::{Admin, ErrorMatch, Filter, Progress};
@@ -17,12 +19,16 @@ use std::time::Duration;
 
 /// The search for later events can scan much of the outbox, and must not hold up a retry during an incident.
 const OVERTAKEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The log of admin operations keeps this many characters of an error filter.
+const LOGGED_ERROR_CHARS_MAX: usize = 200;
 
 pub(crate) struct OperationRequest {
     pub(crate) verb: Verb,
     pub(crate) selection: Selection,
     /// Its timeout applies only to the preview.
     pub(crate) filter: Filter,
+    /// The id of a group of dead events, to which the selection is narrowed.
+    pub(crate) group: Option<String>,
     /// Replay only: the target stream, if it is not the one that published the events.
     pub(crate) to: Option<String>,
     /// Replay only: events per second.
@@ -43,6 +49,8 @@ pub(crate) struct OperationPlan<'a> {
     pub(crate) unaffected: Counts,
     /// The target of a replay, if its routes ignore some events. The preview warns that it counts those events too.
     pub(crate) ignoring_stream: Option<String>,
+    /// Stands for the ids of a group's events. `None` if the request names no group.
+    pub(crate) fingerprint: Option<String>,
     admin: Arc<dyn Admin>,
     act: Act,
     filter: Filter,
@@ -78,9 +86,18 @@ impl Service {
         request: OperationRequest,
         progress: Progress<'_>,
     ) -> Result<OperationPlan<'_>, Error> {
-        let OperationRequest { verb, mut selection, mut filter, to, rate, from_archive, operator, reason } = request;
+        let OperationRequest { verb, mut selection, mut filter, group, to, rate, from_archive, operator, reason } =
+            request;
+
+        let named_events = selection.events.clone();
+        Box::pin(self.narrow_to_group(group.as_deref(), &mut selection, &mut filter)).await?;
         validate(verb, &selection, &filter)?;
-        let words = describe(&selection, &filter) + if from_archive { " --archive" } else { "" };
+
+        // The log describes a group by its title, and not by its ids.
+        let is_group = selection.events != named_events;
+        let fingerprint = is_group.then(|| fingerprint(&BTreeSet::from_iter(&selection.events)));
+        let logged = Selection { events: named_events, ..selection.clone() };
+        let words = describe(&logged, &filter) + if from_archive { " --archive" } else { "" };
 
         // An operator who names a timer wants to cancel it. A wider selection includes timers only on request.
         if verb == Verb::Discard && !selection.events.is_empty() && selection.states.is_empty() {
@@ -132,6 +149,7 @@ impl Service {
             affected,
             unaffected,
             ignoring_stream: ignoring_stream.map(|(name, _)| name.clone()),
+            fingerprint,
             admin,
             act,
             filter,
@@ -145,6 +163,10 @@ impl Service {
                 "events that are left out, because each came with the id of another event: {count}; hint: if one is no \
                  repeat, retry it by the id that `postbox events list` shows"
             )];
+        }
+
+        if plan.fingerprint.is_some() && plan.total() > 0 {
+            return vec!["only this group of dead events is selected, even if its error matches other events".into()];
         }
 
         let Act { verb, selection, to, .. } = &plan.act;
@@ -247,7 +269,7 @@ impl OperationPlan<'_> {
         Overtaken { events: counted.unwrap_or(candidates), is_checked: counted.is_some() }
     }
 
-    /// Applies the operation to the events that match now, which may differ from the preview.
+    /// Applies the operation to the events that match now, which may differ from the preview. A group gains no events.
     pub(crate) async fn execute(&self, progress: Progress<'_>) -> Result<Done, Error> {
         Ok(self.admin.apply_where(&self.act, &self.filter, progress).await?)
     }
@@ -301,6 +323,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
         Moment::At(micros) => jiff::Timestamp::from_microsecond(micros).map(|t| t.to_string()).unwrap_or_default(),
     };
     let error_flag = if matches!(filter.error, Some(ErrorMatch::Pattern(_))) { "error-pattern" } else { "error" };
+    let error = filter.error.as_ref().map(|error| escape::shortened(search::error_text(error), LOGGED_ERROR_CHARS_MAX));
     let filters = [
         ("type", event_type),
         ("aggregate", aggregate),
@@ -308,7 +331,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
         ("until", until.map(time)),
         ("state", (!states.is_empty()).then(|| states.join(","))),
         ("stream", stream),
-        (error_flag, filter.error.as_ref().map(|error| format!("{:?}", search::error_text(error)))),
+        (error_flag, error.map(|text| format!("{text:?}"))),
     ];
 
     words.extend(filter.headers.iter().map(|(name, value)| format!("--header {name}={value}")));

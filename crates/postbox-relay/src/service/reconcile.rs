@@ -163,6 +163,7 @@ impl Service {
                 verb: Verb::Replay,
                 selection: select(&result.stream, events, &[]),
                 filter: Filter::default(),
+                group: None,
                 to: None,
                 rate: None,
                 from_archive: false,

@@ -22,6 +22,7 @@ fn request(verb: Verb, selection: Selection) -> OperationRequest {
         verb,
         selection,
         filter: Filter::default(),
+        group: None,
         to: None,
         rate: None,
         from_archive: false,

@@ -5,7 +5,7 @@
 //! failed). `QUOTED` is private text in its error responses, which must not leak. `on_both_databases!` runs each function as
 //! a test on PostgreSQL and on SQLite.
 
-use super::Client;
+use super::{Client, encode};
 use crate::commands::on_call::{QUOTED, Receiver};
 use crate::support::harness::{Folder, until};
 use crate::support::site::{Server, Site, on_both_databases};
@@ -59,8 +59,8 @@ fn an_operator_repairs_events_without_the_command_line(outbox: &Site) {
     let everything = format!("{found}{event}{group}{}", api.get("overview"));
     assert!(!everything.contains(QUOTED) && !everything.contains("private"), "{everything}");
 
-    // The group's error is percent-encoded for the query. A GET of an operation only previews it.
-    let error = String::from_iter(group["error"].as_str().unwrap().bytes().map(|byte| format!("%{byte:02x}")));
+    // A GET of an operation only previews it.
+    let error = encode(group["error"].as_str().unwrap());
     let retry = format!("operations/retry?error_pattern={error}&aggregate=order/1");
     assert_eq!(api.get(&format!("operations/discard?error_pattern={error}"))["total"], 2);
 

@@ -2,6 +2,7 @@
 
 mod api;
 pub(crate) mod browser;
+mod groups;
 mod guards;
 mod tenants;
 
@@ -16,6 +17,11 @@ const READ_TOKEN: &str = "token-for-reading";
 
 pub(crate) fn tokens() -> String {
     format!("token = '{TOKEN}'\nread_token = '{READ_TOKEN}'")
+}
+
+/// Percent-encodes the value of a query parameter.
+fn encode(text: &str) -> String {
+    String::from_iter(text.bytes().map(|byte| format!("%{byte:02x}")))
 }
 
 /// The dashboard of a relay, or of `postbox dashboard`.

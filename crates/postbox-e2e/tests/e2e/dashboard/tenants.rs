@@ -4,7 +4,7 @@
 //! permanently. `QUOTED` is private text in the webhook's error responses, which must not leak. The last argument of `call`
 //! and `post` is the status to assert.
 
-use super::Client;
+use super::{Client, encode};
 use crate::commands::on_call::{QUOTED, Receiver};
 use crate::support::harness::{Running, until};
 use crate::support::site::{Server, Site, extends_site};
@@ -87,10 +87,6 @@ impl Shops {
         let api = Client::of(&dashboard);
         (dashboard, api)
     }
-}
-
-fn encode(text: &str) -> String {
-    String::from_iter(text.bytes().map(|byte| format!("%{byte:02x}")))
 }
 
 /// One field of each object in an array.

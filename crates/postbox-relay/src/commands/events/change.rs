@@ -48,6 +48,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         verb,
         selection: args.selection.selection(service).await?,
         filter: args.selection.filter(),
+        group: None,
         to: replay.to,
         rate: replay.rate,
         from_archive: replay.archive,

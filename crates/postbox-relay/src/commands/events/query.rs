@@ -41,8 +41,11 @@ pub(crate) struct LogArgs {
 }
 
 pub(super) async fn list(service: &Service, args: &ListArgs) -> Result<(), Failure> {
-    let selection = args.selection.selection(service).await?;
-    let Partial { value: events, errors } = service.list(&selection, &args.selection.filter(), args.limit).await?;
+    let mut selection = args.selection.selection(service).await?;
+    let mut filter = args.selection.filter();
+    Box::pin(service.narrow_to_group(None, &mut selection, &mut filter)).await?;
+
+    let Partial { value: events, errors } = service.list(&selection, &filter, args.limit).await?;
     // If a database has failed, the command still prints the events of the others, and only then returns the error.
     let outcome = report_errors(errors);
 
