@@ -77,6 +77,13 @@ impl Stall {
         self.outage = error.map(Into::into);
     }
 
+    /// The sink has held an event with this error. That does not prove the end of an outage, but is its present cause.
+    pub(super) fn update_outage(&mut self, error: &str) {
+        if self.outage.is_some() {
+            self.set_outage(Some(error));
+        }
+    }
+
     /// A send has started.
     pub(super) fn sending(&mut self, now: Instant) {
         self.waiting_since.get_or_insert(now);
@@ -146,6 +153,19 @@ mod tests {
 
         stall.set_refused_keys(0, now);
         assert_eq!(stall.cause(now + STALL_THRESHOLD), None);
+    }
+
+    #[test]
+    fn a_later_error_replaces_the_cause_of_an_outage_and_starts_none() {
+        let mut stall = Stall::default();
+        let now = Instant::now();
+
+        stall.update_outage("answered 422");
+        assert_eq!(stall.cause(now), None);
+
+        stall.set_outage(Some("cannot be reached"));
+        stall.update_outage("answered 422");
+        assert_eq!(stall.cause(now), Some("answered 422"));
     }
 
     #[test]

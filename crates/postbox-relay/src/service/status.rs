@@ -101,7 +101,14 @@ struct StoredStatus {
 impl StoredStatus {
     /// Combines the rows that concern one shard. The caller fills in the destinations.
     fn of_shard<'a>(&self, database: Database<'a>, shard: &StreamStatus) -> ShardStatus<'a> {
-        let last_error = shard.last_error.clone().or_else(|| shard_count_mismatch(database, shard, &self.shards));
+        let stall = stall(database, shard, &self.lease_errors);
+
+        // A relay keeps the error of an outage until a send succeeds, which never happens if nothing is left to send.
+        let is_idle = shard.owner.is_some() && stall.is_none();
+        let is_outdated = is_idle && report_of(shard, &self.lease_errors).is_some();
+
+        let last_error = shard.last_error.clone().filter(|_| !is_outdated);
+        let last_error = last_error.or_else(|| shard_count_mismatch(database, shard, &self.shards));
         let lease = self.leases.iter().find(|lease| lease.stream == shard.stream && lease.shard == shard.shard);
 
         ShardStatus {
@@ -109,7 +116,7 @@ impl StoredStatus {
             status: StreamStatus { last_error, ..shard.clone() },
             slot: self.slots.iter().find(|slot| slot.stream == shard.stream).cloned(),
             pause: self.pauses.iter().find(|pause| pause.stream == shard.stream).cloned(),
-            stall: stall(database, shard, &self.lease_errors),
+            stall,
             destinations: Destinations::default(),
             lease: lease.cloned(),
         }
@@ -190,8 +197,11 @@ impl Service {
 pub(super) fn stall(database: Database<'_>, shard: &StreamStatus, errors: &[LeaseReport]) -> Option<String> {
     // A change log, such as the WAL, may have unread events that no count includes.
     let has_work = shard.pending + shard.retry + shard.waiting + shard.replay > 0 || database.is_change_log();
-    let report = errors.iter().find(|report| (&report.stream, report.shard) == (&shard.stream, shard.shard));
-    report.filter(|_| has_work).map(|report| report.error.clone())
+    report_of(shard, errors).filter(|_| has_work).map(|report| report.error.clone())
+}
+
+fn report_of<'a>(shard: &StreamStatus, errors: &'a [LeaseReport]) -> Option<&'a LeaseReport> {
+    errors.iter().find(|report| (&report.stream, report.shard) == (&shard.stream, shard.shard))
 }
 
 /// Explains a shard without an owner, if relays with this configuration refuse its stream because of `shards`.

@@ -173,3 +173,17 @@ fn the_preview_of_a_retry_warns_of_overtaken_events() {
     assert!(preview["notes"][0].as_str().unwrap().contains("1 event may arrive after"), "{preview}");
     assert_eq!(api.get("operations/discard?state=dead")["overtaken"], 0);
 }
+
+#[test]
+fn an_outage_is_not_reported_once_nothing_is_left_to_send() {
+    let outbox = Site::outbox(Server::Sqlite);
+    let _relay = outbox.folder.leading_relay();
+
+    // A relay leaves this error with its lease if an operator discards the last event during an outage.
+    outbox.sql("UPDATE postbox.lease SET error = 'the webhook cannot be reached'");
+    assert_eq!(outbox.folder.status()["last_error"], Value::Null);
+
+    let dashboard = outbox.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let overview = Client::of(&dashboard).get("overview").to_string();
+    assert!(!overview.contains("cannot be reached"), "{overview}");
+}

@@ -37,6 +37,8 @@ struct SinkHealth {
     outage: Option<SendError>,
     /// The sink has acknowledged or refused a specific event, so it is working.
     has_answered: bool,
+    /// The last error with which an event was held, although it may not be at fault.
+    held: Option<String>,
 }
 
 impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
@@ -100,6 +102,8 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
             self.outages = 0;
             self.outage_log.recovered();
             self.stall.set_outage(None);
+        } else if let Some(error) = health.held {
+            self.stall.update_outage(&error);
         }
     }
 
@@ -135,6 +139,8 @@ impl<S: Source, K: Sink> LeaseTerm<'_, S, K> {
         health.has_answered |= !matches!(error.kind, SendErrorKind::PlaceUnavailable | SendErrorKind::Doubtful);
         if error.kind == SendErrorKind::Doubtful {
             health.outage = Some(error);
+        } else if error.kind == SendErrorKind::PlaceUnavailable && claimed.letter.is_none() {
+            health.held = Some(summary(&error.message).to_owned());
         }
         Outcome::Verdict(verdict)
     }
