@@ -46,7 +46,7 @@ function step(state, title, at, ...details) {
  * @param {Trace} trace
  */
 function timeline(session, { event_id, written_at, due_at, failures }, trace) {
-  const { stream, state, published_at, relay, attempts, stack, operator } = trace;
+  const { stream, state, published_at, relay, attempts, stack, operator, next_attempt_at } = trace;
   const error = stack ? `${trace.error?.split("\n")[0]}\n${stack}` : trace.error;
   const isConsumer = session.consumers.includes(stream);
   const own = failures.filter((failure) => failure.stream === stream);
@@ -57,8 +57,10 @@ function timeline(session, { event_id, written_at, due_at, failures }, trace) {
   const details = [
     error && error !== own.at(-1)?.error && h("pre", "", error),
     isConsumer && attempts > 0 && h("p", "muted", `Attempts used: ${attempts}`),
+    next_attempt_at && h("p", "muted", "Next attempt: ", time(next_attempt_at)),
     published_at && relay && h("p", "muted", `Relay ${relay}`),
     operator && h("p", "muted", `Last operation: ${operator}`),
+    state === "discarded" && !operator && h("a", { href: "#/operations" }, "Show who has discarded events"),
   ];
   const at = state === "delayed" ? due_at : published_at;
   const selection = new URLSearchParams({ id: event_id, stream, state });

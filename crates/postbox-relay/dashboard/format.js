@@ -2,14 +2,17 @@
 
 import { h } from "./dom.js";
 
-const TIME = new Intl.DateTimeFormat("en", {
+/** @type {Intl.DateTimeFormatOptions} */
+const TIME_PARTS = {
   month: "short",
   day: "numeric",
   hour: "2-digit",
   minute: "2-digit",
   second: "2-digit",
   hourCycle: "h23",
-});
+};
+const TIME = new Intl.DateTimeFormat("en", TIME_PARTS);
+const TIME_WITH_YEAR = new Intl.DateTimeFormat("en", { ...TIME_PARTS, year: "numeric" });
 
 const SHOWN_CHARS_MAX = 300;
 
@@ -71,12 +74,14 @@ export function filterText({ consumers }, [name, value]) {
 }
 
 /**
- * Local time. The tooltip has the exact time in UTC.
+ * Local time, with its year unless that is the present one. The tooltip has the exact time in UTC.
  * @param {string} text
  */
 export function time(text) {
   const date = new Date(text);
-  return h("time", { dateTime: text, title: text }, isNaN(date.getTime()) ? text : TIME.format(date));
+  const format = date.getFullYear() === new Date().getFullYear() ? TIME : TIME_WITH_YEAR;
+
+  return h("time", { dateTime: text, title: text }, isNaN(date.getTime()) ? text : format.format(date));
 }
 
 /**

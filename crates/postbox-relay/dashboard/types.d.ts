@@ -185,6 +185,7 @@ interface Trace {
   error: string | null;
   stack: string | null;
   operator: string | null;
+  next_attempt_at: string | null;
 }
 
 interface Attempt {

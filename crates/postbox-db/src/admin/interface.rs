@@ -183,6 +183,12 @@ pub trait Admin: Send + Sync {
         Ok(DueTimes::new())
     }
 
+    /// When a failed event is attempted again, for each stream in which it has the state `retry`.
+    #[doc(hidden)]
+    async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        Ok(DueTimes::new())
+    }
+
     /// An event's recent failures in all streams. Empty if the event never failed, or the schema keeps no history.
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         Ok(Vec::new())

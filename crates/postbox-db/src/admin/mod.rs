@@ -25,7 +25,7 @@ pub use types::{
 pub const COPY_HINT: &str = "if this database replaces the original, run `postbox rebase`; if it is for staging, \
      delete all its events with `postbox reset-copy DATABASE`, where DATABASE is its name";
 
-/// Times in RFC 3339 format, by event id.
+/// Times in RFC 3339 format, by event id or by the name of a stream.
 pub type DueTimes = std::collections::HashMap<String, String>;
 
 /// Microseconds since the Unix epoch, in RFC 3339 format.

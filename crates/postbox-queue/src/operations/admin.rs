@@ -6,7 +6,9 @@ use crate::database::queue::Queue;
 use async_trait::async_trait;
 use postbox_db::internal::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
-use postbox_db::internal::admin::{Admin, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339};
+use postbox_db::internal::admin::{
+    Admin, DueTimes, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339,
+};
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{ColumnKind, Row, error_filter, header_filter, name_filter};
 use postbox_engine::SourceError;
@@ -76,6 +78,10 @@ impl Admin for Queue {
 
     async fn trace(&self, event_id: &str) -> Result<Vec<Trace>, SourceError> {
         self.trace_event(parse_id(event_id)?).await
+    }
+
+    async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        self.read_next_attempts(parse_id(event_id)?).await
     }
 
     async fn list_where(

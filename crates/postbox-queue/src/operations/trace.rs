@@ -4,8 +4,8 @@
 //! queue counts as applied, unless it was ignored.
 
 use super::admin::time;
-use crate::database::queue::Queue;
-use postbox_db::internal::admin::Trace;
+use crate::database::queue::{IS_ASIDE, Queue};
+use postbox_db::internal::admin::{DueTimes, Trace};
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
 use std::collections::BTreeMap;
@@ -31,7 +31,45 @@ impl Queue {
         );
 
         let traces = self.read_traces(&[event], &self.dialect.micros(&first_applied_at)).await?;
-        Ok(traces.into_values().flatten().collect())
+        let mut traces = Vec::from_iter(traces.into_values().flatten());
+
+        for trace in &mut traces {
+            if trace.state == "discarded" {
+                trace.operator = Box::pin(self.discarded_by(&trace.stream, event)).await?;
+            }
+        }
+        Ok(traces)
+    }
+
+    /// Who has discarded the event, and why. The queue does not link an event to an operation, so this is known only if
+    /// the operator named the event's id, and no later operation may have retried the event.
+    async fn discarded_by(&self, consumer: &str, event: Uuid) -> Result<Option<String>, SourceError> {
+        let may_concern_event = format!(
+            "{of_consumer}
+             AND (verb = 'discard' AND selection LIKE '%{event}%' OR verb = 'retry' AND selection LIKE '%discarded%')",
+            of_consumer = self.consumers_sql(Some(consumer)),
+        );
+        let newest = self.read_records(&may_concern_event, 1).await?.pop();
+
+        let Some(record) = newest.filter(|record| record.verb == "discard") else { return Ok(None) };
+        let why = record.why.map(|why| format!(": {why}")).unwrap_or_default();
+        Ok(Some(format!("discard by {}{why}", record.who)))
+    }
+
+    /// When each consumer whose handler has failed on the event runs it again.
+    pub(super) async fn read_next_attempts(&self, event: Uuid) -> Result<DueTimes, SourceError> {
+        let read_times = format!(
+            "SELECT consumer, {retry_at}
+             FROM {events}
+             WHERE {ours} AND event_id = {id} AND state = 'retry' AND NOT {IS_ASIDE}",
+            retry_at = self.dialect.micros("retry_at"),
+            events = self.events_sql(),
+            ours = self.consumers_sql(None),
+            id = self.uuid_sql(event),
+        );
+
+        let rows = self.query("read the event's next attempts", read_times).await?;
+        rows.iter().map(|row| Ok((row.text(0), time(row, 1)?.unwrap_or_default()))).collect()
     }
 
     /// The states of several events, by their ids. It leaves out when they were applied, which is slow to find.

@@ -65,12 +65,11 @@ pub(super) fn diagnose(
     }
 
     // Lag is expected during a pause, so it is not reported as a failure.
-    if let Some(Pause { who, why, .. }) = pause {
-        let why = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+    if let Some(pause) = pause {
         add(
             Severity::Warning,
             "paused",
-            format!("Paused by {who}{why}"),
+            describe_pause(pause),
             "events wait in the outbox until you resume the stream",
         );
     } else if let Some(lag) = status.oldest_unpublished.filter(|lag| *lag > lag_max) {
@@ -103,6 +102,12 @@ pub(super) fn diagnose(
         add(Severity::Warning, "error", error.clone(), "run `postbox check`");
     }
     problems
+}
+
+fn describe_pause(Pause { who, why, .. }: &Pause) -> String {
+    let why = why.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+
+    format!("Paused by {who}{why}")
 }
 
 /// A conflict of destinations is a warning for as long as a deploy can explain it.
@@ -138,7 +143,7 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
     }
 
     if let Some(pause) = &status.pause {
-        add(Warning, "paused", format!("Paused by {}", pause.who), "resume the consumer");
+        add(Warning, "paused", describe_pause(pause), "resume the consumer");
     } else if let Some(lag) = status.lag.filter(|lag| *lag > lag_max) {
         let lag = show_duration(Duration::from_secs(lag.as_secs()));
         add(Failing, "lag", format!("An event has waited {lag}"), "check the workers and dead events");

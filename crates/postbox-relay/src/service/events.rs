@@ -10,6 +10,7 @@ use crate::validation;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use postbox::Event;
+use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::erasure::as_logged;
 use postbox_engine::internal::swap_event_id;
 use postbox_sources::acts::{Listed, Payload, Record, Selection, Shown};
@@ -28,6 +29,8 @@ pub(crate) struct EventDetail {
     pub(crate) failures: Vec<Attempt>,
     /// When it is due, if a stream delays it.
     pub(crate) due_at: Option<String>,
+    /// When it is attempted again, for each stream and consumer in which it has failed.
+    pub(crate) next_attempts: DueTimes,
 }
 
 impl EventDetail {
@@ -39,6 +42,11 @@ impl EventDetail {
             Some(Payload::Json(text)) => (Some(text.as_str()), None),
             Some(Payload::Binary(bytes)) => (None, Some(STANDARD.encode(bytes))),
         };
+
+        let mut streams = json!(self.traces);
+        for (index, trace) in self.traces.iter().enumerate() {
+            streams[index]["next_attempt_at"] = json!(self.next_attempts.get(&trace.stream));
+        }
 
         json!({
             "event_id": event.event_id,
@@ -54,7 +62,7 @@ impl EventDetail {
             "due_at": self.due_at,
             "payload": text,
             "payload_base64": bytes,
-            "streams": self.traces,
+            "streams": streams,
             "failures": self.failures,
         })
     }
@@ -158,7 +166,7 @@ impl Service {
             let Some(event) = admin.show(&id.to_string()).await? else { return Ok(None) };
             let traces = self.traces(&*admin, id).await?;
             let failures = admin.attempts(&id.to_string()).await?;
-            Ok(Some(EventDetail { event, traces, failures, due_at: None }))
+            Ok(Some(EventDetail { event, traces, failures, due_at: None, next_attempts: DueTimes::new() }))
         });
         let Partial { value, errors } = results.await;
         let mut detail = value.into_iter().find_map(|(_, detail)| detail).ok_or_else(|| self.not_found(id, errors))?;
@@ -171,6 +179,7 @@ impl Service {
         detail.traces.extend(of_queues.value.into_iter().flat_map(|(_, traces)| traces));
 
         detail.due_at = self.due_time(id, &detail.traces).await;
+        detail.next_attempts = Box::pin(self.next_attempts(id, &detail.traces)).await;
         Ok(detail)
     }
 

@@ -10,6 +10,7 @@ use super::tenants::Tenant;
 use crate::config::{Settings, show_duration};
 use crate::streams;
 use futures_util::StreamExt;
+use postbox_sources::admin::Pause;
 use serde::Serialize;
 use serde_json::Value;
 use std::cmp::Reverse;
@@ -134,7 +135,7 @@ impl TenantStatus {
 
         // The events of a paused stream wait on purpose, so they do not make the tenant late.
         match pause {
-            Some(pause) => self.worsen(TenantState::Paused, format!("{stream}: paused by {}", pause.who)),
+            Some(pause) => self.worsen(TenantState::Paused, describe_pause(pause)),
             None => self.lag = self.lag.max(status.oldest_unpublished.unwrap_or_default()),
         }
 
@@ -170,7 +171,7 @@ impl TenantStatus {
         self.dead += status.dead;
 
         match &status.pause {
-            Some(pause) => self.worsen(TenantState::Paused, format!("{name}: paused by {}", pause.who)),
+            Some(pause) => self.worsen(TenantState::Paused, describe_pause(pause)),
             None => self.lag = self.lag.max(status.lag.unwrap_or_default()),
         }
 
@@ -190,6 +191,12 @@ impl TenantStatus {
             self.problem = problem.lines().next().map(Into::into);
         }
     }
+}
+
+fn describe_pause(Pause { stream, who, why, .. }: &Pause) -> String {
+    let why = why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
+
+    format!("{stream}: paused by {who}{why}")
 }
 
 async fn has_work(tenant: &Settings) -> Result<bool, Error> {

@@ -1,4 +1,4 @@
-//! Finds out when delayed events are due, for the commands and pages that show events.
+//! Finds out when delayed and failed events are due, for the commands and pages that show events.
 
 use super::sources::Service;
 use postbox_db::internal::admin::DueTimes;
@@ -21,6 +21,19 @@ impl Service {
     pub(crate) async fn due_time(&self, event: Uuid, traces: &[Trace]) -> Option<String> {
         traces.iter().find(|trace| trace.state == DELAYED)?;
         self.due_times_of(&[event]).await.into_values().next()
+    }
+
+    /// When the event with these traces is attempted again, by stream or consumer. A database that does not answer is
+    /// left out.
+    pub(super) async fn next_attempts(&self, event: Uuid, traces: &[Trace]) -> DueTimes {
+        if traces.iter().all(|trace| trace.state != "retry") {
+            return DueTimes::new();
+        }
+
+        let id = &event.to_string();
+        let stores = self.settings.stores();
+        let results = self.query_each(stores, |admin| async move { Ok(admin.next_attempts(id).await?) }).await;
+        results.value.into_iter().flat_map(|(_, times)| times).collect()
     }
 
     /// The caller has just read these events, and reports the error of a database that does not answer.

@@ -115,7 +115,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
     }
 
     // A trace is the event's state in one stream or consumer. Handlers' stack traces are printed after that table.
-    let EventDetail { event, mut traces, failures, due_at } = detail;
+    let EventDetail { event, mut traces, failures, due_at, next_attempts } = detail;
     let stacks = trace::take_stacks(service, &mut traces);
 
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
@@ -130,6 +130,11 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         ("headers", event.headers.clone()),
     ];
     fields.extend(due_at.map(|time| ("due", time)));
+    for trace in &traces {
+        let time = next_attempts.get(&trace.stream);
+        fields.extend(time.map(|time| ("next attempt", format!("{time} ({})", trace.stream))));
+    }
+
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();
 
     let payload = payload(&event, std::io::stdout().is_terminal());

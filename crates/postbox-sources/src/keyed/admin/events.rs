@@ -231,6 +231,19 @@ pub(super) async fn due_times(outbox: &Arc<dyn Outbox>, events: &[uuid::Uuid]) -
     Ok(rows.filter_map(|held| Some((held.event_id.to_string(), rfc3339(held.row.due_at?)))).collect())
 }
 
+pub(super) async fn next_attempts(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<DueTimes, SourceError> {
+    let mut times = DueTimes::new();
+    for (store, held) in find_one(outbox, event_id).await? {
+        if let Some(held) = held
+            && held.row.state.name() == "retry"
+            && let Some(due_at) = held.row.due_at
+        {
+            times.insert(store.stream.clone(), rfc3339(due_at));
+        }
+    }
+    Ok(times)
+}
+
 pub(super) async fn attempts(outbox: &Arc<dyn Outbox>, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
     let mut attempts = Vec::new();
     for (store, held) in find_one(outbox, event_id).await? {

@@ -126,6 +126,10 @@ impl Admin for KeyedAdmin {
         events::due_times(&self.0, events).await
     }
 
+    async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        events::next_attempts(&self.0, event_id).await
+    }
+
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         events::attempts(&self.0, event_id).await
     }

@@ -196,6 +196,27 @@ pub(super) async fn due_times(path: &Path, schema: &str, events: &[Uuid]) -> Res
     .await
 }
 
+/// When each stream in which the event has failed attempts it again.
+pub(super) async fn next_attempts(path: &Path, schema: &str, event_id: &str) -> Result<DueTimes, SourceError> {
+    let event_id = event_id.to_owned();
+
+    with_outbox(path, schema, "read the event's next attempts", move |database, connection| {
+        let due_at = rfc3339_sql("h.due_at");
+        let select_times = format!(
+            r#"SELECT h.stream, {due_at}
+            FROM "postbox_outbox" o
+            CROSS JOIN "postbox_lease" l
+            CROSS JOIN "postbox_held" h ON h.stream = l.stream AND h.id = o.id AND h.replay >= 0
+            WHERE o.event_id = ?1 AND h.state = 'retry'"#
+        );
+        let mut statement = connection.prepare(&database.sql(&select_times))?;
+
+        let times = statement.query_map([event_id], |row| Ok((text(row, 0)?, text(row, 1)?)))?;
+        Ok(times.collect::<rusqlite::Result<DueTimes>>()?)
+    })
+    .await
+}
+
 /// Lists up to `limit` admin operations from the audit log, newest first.
 ///
 /// # Errors

@@ -153,6 +153,25 @@ impl Session {
         rows.iter().map(|row| Ok((row.text(0), rfc3339(row.int(1)?)))).collect()
     }
 
+    /// When each stream in which the event has failed attempts it again.
+    pub(super) async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        let held = self.mapping.table.side_table("held");
+        let uuid = self.mapping.ids.uuid(event_id);
+        let streams = self.mapping.dialect.literals(self.streams_or_unnamed(None)?);
+        let select_times = format!(
+            "SELECT stream, due_at
+             FROM {held}
+             WHERE event_id = '{uuid}'
+               AND replay >= 0
+               AND stream IN {streams}
+               AND state = 'retry'
+               AND due_at IS NOT NULL"
+        );
+
+        let rows = self.connection.query("read the event's next attempts", select_times).await?;
+        rows.iter().map(|row| Ok((row.text(0), rfc3339(row.int(1)?)))).collect()
+    }
+
     /// The failures of an event and of its replays.
     pub(super) async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         // Side tables before version 2 lack the column `history`.

@@ -242,6 +242,10 @@ impl Admin for TableAdmin {
         in_session!(self.due_times(events))
     }
 
+    async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        in_session!(self.next_attempts(event_id))
+    }
+
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         in_session!(self.attempts(event_id))
     }

@@ -71,6 +71,32 @@ pub(super) async fn due_times(pool: &Pool, events: &[Uuid]) -> Result<DueTimes, 
     Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
 }
 
+/// When each stream in which the event has failed attempts it again.
+pub(super) async fn next_attempts(pool: &Pool, event_id: &str) -> Result<DueTimes, SourceError> {
+    let session = pool.verified().await?;
+
+    let schema = quote(&pool.schema);
+    let due_at = rfc3339("h.due_at");
+    // `OFFSET 0` makes the planner look the held rows up by their key.
+    let read_times = format!(
+        "SELECT l.stream, {due_at}
+         FROM {schema}.outbox o
+         CROSS JOIN (SELECT DISTINCT stream FROM {schema}.lease) l
+         CROSS JOIN LATERAL (
+           SELECT h.state, h.due_at
+           FROM {schema}.held h
+           WHERE h.stream = l.stream AND h.id = o.id AND h.replay >= 0
+           OFFSET 0
+         ) h
+         WHERE o.event_id = $1::text::uuid AND h.state = 'retry' AND h.due_at IS NOT NULL"
+    );
+    let doing = "read the event's next attempts";
+    let rows = with_timeout(STATEMENT_TIMEOUT, doing, session.query(&read_times, &[&event_id])).await?;
+
+    pool.release(session);
+    Ok(rows.iter().map(|row| (row.get(0), row.get(1))).collect())
+}
+
 /// The most recent admin operations, newest first.
 pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, SourceError> {
     let session = pool.verified().await?;

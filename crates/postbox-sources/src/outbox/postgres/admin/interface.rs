@@ -108,6 +108,10 @@ impl Admin for PostgresAdmin {
         events::due_times(&self.pool, events).await
     }
 
+    async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        events::next_attempts(&self.pool, event_id).await
+    }
+
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         events::attempts(&self.pool, event_id).await
     }

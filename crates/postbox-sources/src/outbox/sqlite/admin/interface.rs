@@ -105,6 +105,10 @@ impl Admin for SqliteAdmin {
         events::due_times(&self.path, &self.schema, events).await
     }
 
+    async fn next_attempts(&self, event_id: &str) -> Result<DueTimes, SourceError> {
+        events::next_attempts(&self.path, &self.schema, event_id).await
+    }
+
     async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
         events::attempts(&self.path, &self.schema, event_id).await
     }
