@@ -16,7 +16,7 @@ export const QUEUE_COLUMNS = ["#Dead", "#Pending", "#Retry?", "#Waiting?", "#Ear
 /** @param {Problem} problem */
 export function problemRow({ severity, stream, code, message, hint: advice }) {
   const link =
-    (code === "dead" && h("a", { href: "#/dead-letters" }, "Show dead letters")) ||
+    (["dead", "late"].includes(code) && h("a", { href: "#/dead-letters" }, "Show dead letters")) ||
     (code === "retry" && searchLink({ state: "retry", stream: stream ?? "" }, "Show failing events")) ||
     (["unhandled", "aside"].includes(code) && searchLink({ state: "retry", stream: stream ?? "" }, "Show events")) ||
     (code === "early" && searchLink({ state: "early", stream: stream ?? "" }, "Show early events"));
@@ -35,6 +35,15 @@ export function problemRow({ severity, stream, code, message, hint: advice }) {
  */
 function needsReceiver({ from }) {
   return from !== "queue";
+}
+
+/** @param {Consumer} consumer */
+function consumerBadges({ paused, may_replace, late }) {
+  return [
+    paused && badge("warning", "paused"),
+    may_replace !== null && badge("failing", "waits for an answer"),
+    late > 0 && badge("warning", `${number(late)} late`),
+  ];
 }
 
 /** @param {Overview} overview */
@@ -112,7 +121,7 @@ function consumersCard(session, consumers) {
     const link = h("a", { href: `#/consumers/${encodeURIComponent(name)}`, className: "cut" }, name);
     const alive = consumer.workers?.filter((worker) => worker.is_alive).length;
     return [
-      h("div", "consumer", link, origin && h("span", "muted", origin), paused && badge("warning", "paused")),
+      h("div", "consumer", link, origin && h("span", "muted", origin), ...consumerBadges(consumer)),
       ...QUEUE_STATES.map((state) => countLink(name, state, consumer[state])),
       consumer.lacks_worker ? badge("failing", "none") : String(alive ?? "–"),
       duration(consumer.lag_s),

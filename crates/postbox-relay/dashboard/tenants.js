@@ -8,19 +8,29 @@ import { tenantUrl } from "./tenant.js";
 
 /** @type {Record<TenantState, Severity>} The worst first. */
 const SEVERITIES = { failing: "failing", late: "failing", warning: "warning", paused: "warning", ok: "ok" };
+const NAMED_MAX = 3;
 const COLUMNS = ["Tenant", "State", "#Lag", "#Pending", "#Retry", "#Dead", "Relay", "Problem"];
 
+/** @param {TenantRow} tenant */
+function tenantProblemRow({ name, state, problem }) {
+  const text = h("div", "", h("p", "", `Tenant ${name}: ${problem}`));
+  return h("li", "", badge(SEVERITIES[state], state), text, h("a", { href: tenantUrl(name) }, "Show tenant"));
+}
+
 /** @param {TenantSummary} summary */
-function healthCard({ health, problems, states }) {
+function healthCard({ health, problems, states, tenants }) {
   const names = /** @type {TenantState[]} */ (Object.keys(SEVERITIES)).filter((state) => states[state] > 0);
   const counts = names.map((state) => badge(SEVERITIES[state], `${number(states[state])} ${state}`));
+
+  const worst = tenants.filter(({ state }) => SEVERITIES[state] === "failing").slice(0, NAMED_MAX);
+  const rows = [...problems.map(problemRow), ...worst.map(tenantProblemRow)];
 
   return h(
     "section",
     `card health ${health}`,
     h("h2", "", HEALTH[health]),
     h("div", "tools", ...counts),
-    problems.length > 0 && h("ul", "problems", ...problems.map(problemRow)),
+    rows.length > 0 && h("ul", "problems", ...rows),
   );
 }
 

@@ -78,6 +78,7 @@ interface Consumer {
   waiting: number;
   early: number;
   dead: number;
+  late: number;
   duplicates: number;
   last_applied_s: number | null;
   paused: Pause | null;

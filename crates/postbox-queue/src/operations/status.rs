@@ -37,6 +37,8 @@ pub struct ConsumerStatus {
     /// The events that wait for a lower `aggregate_seq`.
     pub early: u64,
     pub dead: u64,
+    /// The dead events whose aggregate moved on while they had no handler.
+    pub late: u64,
     /// The total of messages that were no duplicates.
     pub received: u64,
     pub duplicates: u64,
@@ -89,8 +91,24 @@ impl Queue {
         for status in &mut consumers {
             status.is_copy = is_copy;
             status.work = Some(Box::pin(self.work(&status.consumer)).await?);
+            if status.dead > 0 {
+                status.late = Box::pin(self.count_late(&status.consumer)).await?;
+            }
         }
         Ok(consumers)
+    }
+
+    async fn count_late(&self, consumer: &str) -> Result<u64, SourceError> {
+        // The table stores a dead event that blocks nothing as `skipped`.
+        let count_late = format!(
+            "SELECT count(*)
+             FROM {schema}.queue
+             WHERE {of_consumer} AND state = 'skipped' AND last_outcome = 'overtaken'",
+            schema = self.schema,
+            of_consumer = self.consumers_sql(Some(consumer)),
+        );
+
+        Ok(self.query(ACTION, count_late).await?[0].int(0)?.unsigned_abs())
     }
 
     /// Whether the workers get no events, because relays refuse this database as a copy.

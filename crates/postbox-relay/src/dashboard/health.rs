@@ -5,7 +5,7 @@
 
 use crate::config::show_duration;
 use crate::monitor::Reason;
-use crate::service::{Consumer, ShardStatus};
+use crate::service::{Consumer, LATE_HINT, ShardStatus};
 use postbox_sources::admin::{Pause, StreamStatus};
 use serde::Serialize;
 use std::time::Duration;
@@ -137,20 +137,23 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
     if consumer.lacks_receiver() {
         add(Failing, "unowned", "No receiver holds the lease".into(), "run `postbox receive`");
     }
-    // `stall` is the reason why the receiver cannot read.
-    if let Some(cause) = &status.stall {
-        add(Failing, "error", cause.clone(), "run `postbox check`");
+    if let Some(cause) = consumer.stall() {
+        add(Failing, "error", cause.to_owned(), "run `postbox check`");
     }
 
+    // Lag is expected while the consumer is paused, or waits for an operator's answer.
     if let Some(pause) = &status.pause {
         add(Warning, "paused", describe_pause(pause), "resume the consumer");
-    } else if let Some(lag) = status.lag.filter(|lag| *lag > lag_max) {
+    } else if let Some(lag) = status.lag.filter(|lag| *lag > lag_max && status.may_replace.is_none()) {
         let lag = show_duration(Duration::from_secs(lag.as_secs()));
         add(Failing, "lag", format!("An event has waited {lag}"), "check the workers and dead events");
     }
 
     if status.dead > 0 {
         add(Warning, "dead", format!("Events that are dead: {}", status.dead), "fix the cause, then retry or discard");
+    }
+    if status.late > 0 {
+        add(Warning, "late", format!("Dead events that are late: {}", status.late), LATE_HINT);
     }
     if consumer.status.failing() > 0 {
         add(

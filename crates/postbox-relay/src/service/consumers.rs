@@ -16,6 +16,10 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// Says what a consumer's late events are, and what to do about them.
+pub(crate) const LATE_HINT: &str = "their aggregates moved on while they had no handler; retry them if the handler accepts \
+    that order, and discard them otherwise";
+
 /// A configured consumer.
 pub(crate) struct Consumer<'a> {
     pub(crate) database: Database<'a>,
@@ -27,6 +31,12 @@ pub(crate) struct Consumer<'a> {
 }
 
 impl Consumer<'_> {
+    /// Why the receiver cannot read. A receiver that waits with its consumer for an operator's answer has no problem of
+    /// its own.
+    pub(crate) fn stall(&self) -> Option<&str> {
+        self.status.stall.as_deref().filter(|_| self.status.may_replace.is_none())
+    }
+
     pub(crate) fn lacks_receiver(&self) -> bool {
         self.needs_receiver && self.status.receiver.is_none()
     }
@@ -48,6 +58,7 @@ impl Consumer<'_> {
             "retry": status.retry,
             "early": status.early,
             "dead": status.dead,
+            "late": status.late,
             "received": status.received,
             "duplicates": status.duplicates,
             "last_applied_s": status.last_applied.map(seconds),
@@ -65,6 +76,14 @@ impl Consumer<'_> {
             "ignored": work.map(|work| work.ignored),
         })
     }
+}
+
+/// Makes a problem's message fit into a sentence. The message may have a name, whose case must stay.
+pub(crate) fn lowercase_start(message: &str) -> String {
+    let mut characters = message.chars();
+    let first = characters.next().into_iter().flat_map(char::to_lowercase);
+
+    first.chain(characters).collect()
 }
 
 fn seconds(duration: Duration) -> f64 {

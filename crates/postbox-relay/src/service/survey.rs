@@ -2,8 +2,9 @@
 //! connections close afterwards.
 
 use super::check::CheckReport;
-use super::consumers::Consumer;
+use super::consumers::{Consumer, lowercase_start};
 use super::error::Error;
+use super::roster::with_stored_consumers;
 use super::sources::Service;
 use super::status::ShardStatus;
 use super::tenants::Tenant;
@@ -108,17 +109,30 @@ impl TenantStatus {
 
         // An unreachable database would only fail again.
         if self.errors.is_empty() {
-            let consumers = service.consumers().await;
-            self.errors = consumers.errors;
-            for consumer in &consumers.value {
-                self.add_consumer(consumer);
-            }
+            Box::pin(self.add_consumers(service)).await;
         }
 
         let lag_max = service.settings.notify.clone().unwrap_or_default().lag_max;
         if self.lag > lag_max {
             let lag = show_duration(Duration::from_secs(self.lag.as_secs()));
             self.worsen(TenantState::Late, format!("an event has waited {lag}"));
+        }
+    }
+
+    /// Includes the consumers that only the tenant's database lists, as the tenant's own status does.
+    async fn add_consumers(&mut self, service: &Service) {
+        let extended = match with_stored_consumers(&service.settings).await {
+            Ok(settings) => settings.map(|settings| service.with_settings(&settings)),
+            Err(error) => {
+                self.errors.push(error);
+                return;
+            }
+        };
+
+        let consumers = extended.as_ref().unwrap_or(service).consumers().await;
+        self.errors = consumers.errors;
+        for consumer in &consumers.value {
+            self.add_consumer(consumer);
         }
     }
 
@@ -180,7 +194,7 @@ impl TenantStatus {
         }
         for problem in consumer.status.worker_problems() {
             let state = if problem.stops_all { TenantState::Failing } else { TenantState::Warning };
-            self.worsen(state, format!("{name}: {}", problem.message.to_lowercase()));
+            self.worsen(state, format!("{name}: {}", lowercase_start(&problem.message)));
         }
     }
 

@@ -5,7 +5,7 @@
 use super::{age, describe_pause};
 use crate::commands::output::compact_table;
 use crate::escape;
-use crate::service::Consumer;
+use crate::service::{Consumer, LATE_HINT, lowercase_start};
 use postbox_queue::internal::WorkerStatus;
 
 const COLUMNS: [&str; 13] = [
@@ -89,9 +89,10 @@ fn remarks(consumer: &Consumer<'_>) -> Vec<String> {
 
     let remarks = [
         status.pause.as_ref().map(|pause| describe_pause(name, pause)),
-        status.stall.as_deref().map(escape::line),
+        consumer.stall().map(escape::line),
         consumer.lacks_receiver().then(|| "no receiver is running; hint: run `postbox receive`".into()),
         (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
+        (status.late > 0).then(|| format!("dead events that are late: {}; hint: {LATE_HINT}", status.late)),
         (consumer.status.failing() > 0).then(|| format!("events are failing, and will be retried; {}", list("retry"))),
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
     ];
@@ -99,6 +100,6 @@ fn remarks(consumer: &Consumer<'_>) -> Vec<String> {
     let of_workers = consumer
         .status
         .worker_problems()
-        .map(|problem| format!("{}; hint: {}", problem.message.to_lowercase(), escape::line(&problem.hint)));
+        .map(|problem| escape::line(&format!("{}; hint: {}", lowercase_start(&problem.message), problem.hint)));
     remarks.into_iter().flatten().chain(of_workers).map(|remark| format!("{name}: {remark}\n")).collect()
 }
