@@ -32,6 +32,8 @@ const main = find("main");
 /** @type {Session | null} */
 let session = null;
 let leaving = new AbortController();
+/** The consumers that the session had when the page was built. */
+let shownConsumers = "";
 /** The search field that gets the focus on the next page. */
 let wantedField = "";
 
@@ -46,6 +48,7 @@ function newPage() {
 
 function route() {
   if (!session) return;
+  shownConsumers = JSON.stringify(session.consumers);
   const focused = wantedField || document.activeElement?.getAttribute("name");
   const [, name = "", id, query] = /^#\/([^/?]*)\/?([^?]*)\??(.*)/.exec(location.hash) ?? [];
   const page = { root: newPage(), parameters: new URLSearchParams(query), session, signal: leaving.signal };
@@ -95,6 +98,27 @@ async function showHealth() {
   update(find("#health"), badge(health, HEALTH[health]));
   update(find("#dead-count"), number(dead));
   find("#dead-count").hidden = dead === 0;
+
+  await followConsumers(consumers);
+}
+
+/**
+ * Builds the page again once a consumer has started, but not while the operator fills in a form.
+ * @param {Consumer[]} consumers
+ */
+async function followConsumers(consumers) {
+  const current = session;
+  if (!current) return;
+
+  if (consumers.some(({ consumer }) => !current.consumers.includes(consumer))) {
+    const { consumers: names, queue_streams } = await get("session");
+    // With tenants, the session lacks the consumers that only this tenant's database lists.
+    current.consumers = [...new Set([...names, ...consumers.map(({ consumer }) => consumer)])];
+    current.queue_streams = queue_streams;
+  }
+
+  const isBusy = document.querySelector("dialog, main input:focus, main select:focus") !== null;
+  if (!isBusy && shownConsumers !== JSON.stringify(current.consumers)) route();
 }
 
 /** @param {boolean} wasRefused */

@@ -32,21 +32,64 @@ export function find(selector) {
 }
 
 /**
- * Replaces the content if it has changed, and keeps the keyboard focus on the control with the same id or link.
+ * Whether two elements differ only in their content. A control is never reused, because its handlers cannot be compared.
+ * @param {Node} old
+ * @param {Node} fresh
+ */
+function isSameBox(old, fresh) {
+  return old instanceof HTMLElement && !old.matches("button, form") && old.cloneNode().isEqualNode(fresh.cloneNode());
+}
+
+/**
+ * Gives `parent` these children, but leaves in place each node that has not changed. Selected text, the focus and the
+ * scroll position would be lost with their node.
+ * @param {Node} parent
+ * @param {Node[]} fresh
+ */
+function patch(parent, fresh) {
+  /** @type {Set<Node>} */
+  const unused = new Set(parent.childNodes);
+  /** @param {(old: Node) => boolean} fits */
+  const take = (fits) => {
+    const old = [...unused].find(fits);
+    if (old) unused.delete(old);
+    return old;
+  };
+
+  // A table's cells keep their columns, although several may be equal. A list's rows move down as new ones arrive.
+  const current = [...parent.childNodes];
+  const isRow = parent instanceof HTMLTableRowElement;
+  /** @type {(old: Node, n: number) => boolean} */
+  const mayBeAt = (old, n) => !isRow || old === current[n];
+
+  const equal = fresh.map((node, n) => take((old) => mayBeAt(old, n) && old.isEqualNode(node)));
+  const children = fresh.map((node, n) => {
+    const box = equal[n] ? undefined : take((old) => mayBeAt(old, n) && isSameBox(old, node));
+    if (box) patch(box, [...node.childNodes]);
+    return equal[n] ?? box ?? node;
+  });
+
+  for (const old of unused) parent.removeChild(old);
+  children.forEach((node, n) => {
+    if (parent.childNodes[n] !== node) parent.insertBefore(node, parent.childNodes[n] ?? null);
+  });
+}
+
+/**
+ * Replaces what has changed of the content, and keeps the keyboard focus on the control with the same id or link.
  * @param {HTMLElement} container
  * @param {Child[]} children
  */
 export function update(container, ...children) {
-  const [fresh, old] = [nodes(children), container.childNodes];
-  if (fresh.length === old.length && fresh.every((node, n) => node.isEqualNode(old[n]))) return;
   /** @param {Element | null} element */
   const key = (element) => element?.id || element?.getAttribute("href");
   const focused = container.contains(document.activeElement) && key(document.activeElement);
-  const scrolled = [...container.querySelectorAll(".scroll")].map((element) => element.scrollLeft);
-  container.replaceChildren(...fresh);
-  container.querySelectorAll(".scroll").forEach((element, n) => (element.scrollLeft = scrolled[n] ?? 0));
+
+  patch(container, nodes(children));
+  if (!focused || key(document.activeElement) === focused) return;
+
   const controls = /** @type {NodeListOf<HTMLElement>} */ (container.querySelectorAll("a, button"));
-  if (focused) [...controls].find((control) => key(control) === focused)?.focus({ preventScroll: true });
+  [...controls].find((control) => key(control) === focused)?.focus({ preventScroll: true });
 }
 
 /**

@@ -51,6 +51,16 @@ function stateLine({ streams, consumers }, { stream, state, due_at }) {
 }
 
 /**
+ * One line for each delivery, beside the line of its state. There is no cell if all lines would be empty.
+ * @param {Delivery[]} all
+ * @param {(delivery: Delivery) => Child} content
+ */
+function lines(all, content) {
+  const contents = all.map(content);
+  return contents.some(Boolean) && h("div", "lines", ...contents.map((each) => h("div", "delivery", each)));
+}
+
+/**
  * @param {Session} session
  * @param {Listed[]} listed The rows of one event.
  * @param {ConsumerState[]} states
@@ -62,16 +72,14 @@ function row(session, listed, states) {
   const link = { href: `#/events/${encodeURIComponent(event.event_id)}`, className: "row-link" };
 
   const all = deliveries(session, listed, states);
-  const attempts = Math.max(...all.map((delivery) => delivery.attempts));
-  const error = all.find((delivery) => delivery.error)?.error;
 
   return [
     h("a", link, h("span", "cut", eventType(event.event_type)), h("span", "id", event.event_id)),
     h("div", "deliveries", ...all.map((delivery) => stateLine(session, delivery))),
     event.aggregate_type ? searchLink({ aggregate }, h("span", "cut", aggregate)) : "–",
     time(event.written_at),
-    attempts ? String(attempts) : "",
-    error && h("span", { className: "cut wide", title: error }, error),
+    lines(all, ({ attempts }) => attempts > 0 && String(attempts)),
+    lines(all, ({ stream, error }) => error && h("span", { className: "cut wide", title: `${stream}: ${error}` }, error)),
   ];
 }
 

@@ -246,7 +246,7 @@ interface Responses {
   events: { events: Listed[]; consumer_states: Record<string, ConsumerState[]>; has_more: boolean; errors: Failure[] };
   [event: `events/${string}`]: EventDetail;
   "dead-letters": { groups: DeadGroup[]; is_truncated: boolean; errors: Failure[] };
-  operations: { operations: Operation[]; errors: Failure[] };
+  operations: { operations: Operation[]; has_more: boolean; errors: Failure[] };
   [preview: `operations/${string}`]: {
     total: number;
     affected: Record<string, number>;

@@ -215,12 +215,19 @@ async fn dead_letters(State(app): State<Arc<App>>, mut parameters: Parameters) -
 async fn operation_log(State(app): State<Arc<App>>, mut parameters: Parameters) -> JsonResult {
     let Scope { service, .. } = app.scope(&mut parameters).await?;
     let limit = parameters.limit()?;
+    let offset =
+        parameters.parsed("offset", |text| text.parse::<u32>().map_err(|_| "expected a number of rows".into()))?;
     parameters.finish()?;
 
+    let start = offset.unwrap_or_default() as usize;
+    let end = start.saturating_add(limit);
     let query = async {
-        let records = service.operation_log(limit).await;
+        // The extra record shows whether there are more.
+        let records = service.operation_log(end.saturating_add(1)).await;
         App::split_errors(records, service.settings.stores().len())
     };
     let (records, errors) = app.query(query).await?;
-    Ok(Json(json!({ "operations": records, "errors": errors })))
+
+    let page = Vec::from_iter(records.iter().skip(start).take(limit));
+    Ok(Json(json!({ "operations": page, "has_more": records.len() > end, "errors": errors })))
 }

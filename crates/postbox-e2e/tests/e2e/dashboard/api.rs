@@ -187,3 +187,24 @@ fn an_outage_is_not_reported_once_nothing_is_left_to_send() {
     let overview = Client::of(&dashboard).get("overview").to_string();
     assert!(!overview.contains("cannot be reached"), "{overview}");
 }
+
+#[test]
+fn older_operations_are_on_further_pages() {
+    let outbox = Site::outbox(Server::Sqlite);
+    outbox.folder.leading_relay().stop();
+    for verb in ["pause", "resume", "pause"] {
+        outbox.folder.ok(&[verb]);
+    }
+
+    let dashboard = outbox.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let api = Client::of(&dashboard);
+    let all = api.get("operations")["operations"].take();
+
+    let first = api.get("operations?limit=2");
+    assert_eq!(first["operations"], json!([all[0], all[1]]));
+    assert_eq!(first["has_more"], true);
+
+    let last = api.get("operations?limit=2&offset=2");
+    assert_eq!(last["operations"], json!([all[2]]));
+    assert_eq!(last["has_more"], false);
+}
