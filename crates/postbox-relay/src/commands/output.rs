@@ -8,6 +8,9 @@ use crate::failure::Failure;
 use crate::service::Service;
 use std::io::Write;
 
+/// A longer cell is shortened, because every other row would be padded to its width. The last column is not padded.
+const CELL_CHARS_MAX: usize = 300;
+
 #[derive(Clone, Copy, Debug, clap::Args)]
 pub(super) struct Format {
     /// Print JSON
@@ -60,7 +63,12 @@ pub(super) fn print_json(value: &serde_json::Value) -> Result<(), Failure> {
 
 /// Formats rows as aligned columns under a header.
 pub(super) fn table(names: &[&str], rows: &[Vec<String>]) -> String {
-    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().map(|cell| escape::line(cell)).collect()).collect();
+    let shown = |(column, cell): (usize, &String)| {
+        let chars_max = if column + 1 == names.len() { usize::MAX } else { CELL_CHARS_MAX };
+        escape::line(&escape::shortened(cell, chars_max))
+    };
+    let rows: Vec<Vec<String>> = rows.iter().map(|row| row.iter().enumerate().map(shown).collect()).collect();
+
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).chain([names[column].len()]).max();
     let widths: Vec<usize> = (0..names.len()).map(|column| width(column).unwrap_or_default()).collect();
 
@@ -123,5 +131,13 @@ mod tests {
     fn columns_line_up() {
         let rows = vec![vec!["main".into(), "1".into()], vec!["a".into(), "é22".into()]];
         assert_eq!(super::table(&["stream", "n"], &rows), "stream  n\nmain    1\na       é22\n");
+    }
+
+    #[test]
+    fn a_huge_cell_is_shortened() {
+        let rows = vec![vec!["é".repeat(2_000_000), "dead".into()], vec!["7".into(), "dead".into()]];
+        let text = super::table(&["aggregate", "state"], &rows);
+
+        assert!(text.len() < 2_000 && text.contains("é...  dead"), "{} bytes", text.len());
     }
 }
