@@ -47,7 +47,13 @@ function stateLine({ streams, consumers }, { stream, state, due_at }) {
   const needsName = streams.length + consumers.length > 1 || ![...streams, ...consumers].includes(stream);
   const name = consumers.includes(stream) || consumers.length === 0 ? stream : `stream ${stream}`;
 
-  return h("div", "delivery", badge(state), needsName && stream && name, due_at && h("span", "", "until ", time(due_at)));
+  return h(
+    "div",
+    "delivery",
+    badge(state),
+    needsName && stream && name,
+    due_at && h("span", "", "until ", time(due_at)),
+  );
 }
 
 /**
@@ -57,7 +63,7 @@ function stateLine({ streams, consumers }, { stream, state, due_at }) {
  */
 function lines(all, content) {
   const contents = all.map(content);
-  return contents.some(Boolean) && h("div", "lines", ...contents.map((each) => h("div", "delivery", each)));
+  return contents.some(Boolean) && h("div", "lines", ...contents.map((each) => h("div", "delivery", each || "–")));
 }
 
 /**
@@ -79,7 +85,10 @@ function row(session, listed, states) {
     event.aggregate_type ? searchLink({ aggregate }, h("span", "cut", aggregate)) : "–",
     time(event.written_at),
     lines(all, ({ attempts }) => attempts > 0 && String(attempts)),
-    lines(all, ({ stream, error }) => error && h("span", { className: "cut wide", title: `${stream}: ${error}` }, error)),
+    lines(
+      all,
+      ({ stream, error }) => error && h("span", { className: "cut wide", title: `${stream}: ${error}` }, error),
+    ),
   ];
 }
 

@@ -9,7 +9,15 @@ const PAGE_ROWS = 100;
 /** @param {Operation} operation */
 function row({ at, verb, events, stream, selection, who, why }) {
   const count = ["pause", "resume", "seek"].includes(verb) ? "" : number(events);
-  return [time(at), badge("", verb), count, stream, who, h("span", "wrap", why), h("code", "wrap", shortened(selection))];
+  return [
+    time(at),
+    badge("", verb),
+    count,
+    stream,
+    who,
+    h("span", "wrap", why),
+    h("code", "wrap", shortened(selection)),
+  ];
 }
 
 /**

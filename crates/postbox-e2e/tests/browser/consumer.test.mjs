@@ -33,6 +33,43 @@ scenario("an event has one row, with its state for the consumer", { path: "#/eve
   assert.equal(await page.getByText(/published/i).count(), 0);
 });
 
+/** Changes each response of one of the API's routes. */
+function amend(page, route, change) {
+  return page.route(`**/api/v1/${route}?*`, async (request) => {
+    const json = await (await request.fetch()).json();
+    change(json);
+    await request.fulfill({ json });
+  });
+}
+
+scenario("an error stands beside the consumer that has it", { path: "#/events" }, async (page) => {
+  await amend(page, "events", ({ events, consumer_states }) => {
+    consumer_states[events[0].event_id] = [
+      { consumer: "billing", state: "applied", attempts: 0, error: null },
+      { consumer: "mail", state: "dead", attempts: 1, error: "no such mailbox" },
+    ];
+  });
+
+  const error = await page.getByText("no such mailbox").boundingBox();
+  const state = await page.locator(".deliveries .delivery", { hasText: "mail" }).boundingBox();
+  assert.ok(Math.abs(error.y - state.y) < 5, JSON.stringify([error, state]));
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+});
+
+scenario("a new consumer appears, with a problem of any kind", {}, async (page) => {
+  await page.getByRole("link", { name: "billing", exact: true }).waitFor();
+  await amend(page, "overview", ({ consumers, problems }) => {
+    consumers.push({ ...consumers[0], consumer: "mail" });
+    problems.push({ severity: "warning", stream: "mail", code: "other", message: "A new cause", hint: "a new hint" });
+  });
+
+  await page.locator("option", { hasText: "mail" }).waitFor({ state: "attached" });
+  await page.getByRole("link", { name: "mail", exact: true }).click();
+  await see(card(page, "Problems"), "A new cause");
+  await see(card(page, "Problems"), "A new hint");
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+});
+
 scenario("a phone shows the dead events first", { viewport: { width: 375, height: 760 } }, async (page) => {
   const heading = await page.getByRole("columnheader", { name: "Dead" }).boundingBox();
   assert.ok(heading.x + heading.width < 375 && heading.y < 760, JSON.stringify(heading));

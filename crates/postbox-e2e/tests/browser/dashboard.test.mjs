@@ -115,6 +115,16 @@ scenario("the live tail can be frozen", { path: "#/events" }, async (page) => {
   await see(page, "tail.second");
 });
 
+scenario("selected text stays selected when the list is refreshed", { path: "#/events" }, async (page) => {
+  const id = page.locator(".row-link .id").first();
+  await id.selectText();
+  const selected = await id.textContent();
+
+  publish("tail.third");
+  await see(page, "tail.third");
+  assert.equal(await page.evaluate(() => getSelection().toString()), selected);
+});
+
 scenario("empty results and errors say what to do", { path: "#/events?aggregate=none" }, async (page) => {
   await see(page, "No event matches");
   await page.getByLabel("Since").fill("soon");
