@@ -136,6 +136,11 @@ pub(crate) fn play(folder: &Folder, receiver: &Receiver, publish: impl Fn(&str, 
 
     folder.ok(&["pause"]);
     relay.stop();
+
+    let failing = list(&["--state", "retry"]);
+    let shown = folder.json(&["events", "show", failing[0]["event_id"].as_str().unwrap(), "--json"]);
+    assert!(shown["streams"][0]["next_attempt_at"].is_string(), "{shown}");
+
     let retried = folder.json(&["events", "retry", "--state", "dead", "--yes", "--json"]);
     // `meant` counts the affected events by state, and `others` the unaffected ones.
     assert_eq!((&retried["meant"], &retried["others"]), (&json!({ "dead": 1, "retry": 1 }), &json!({ "retry": 1 })));

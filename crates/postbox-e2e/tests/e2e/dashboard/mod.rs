@@ -4,6 +4,7 @@ mod api;
 pub(crate) mod browser;
 mod groups;
 mod guards;
+pub(crate) mod sources;
 mod tenants;
 
 use crate::support::harness::{DEADLINE, Running};

@@ -95,6 +95,32 @@ fn column(objects: &Value, field: &str) -> Value {
 }
 
 #[test]
+fn a_consumer_that_only_its_tenant_lists_makes_that_tenant_late() {
+    let shops = Shops::new(&["acme"], "");
+    let url = shops.postgres().url("{db}");
+    shops.write_config(&format!(
+        "[tenants]\nquery = 'SELECT name, db FROM shops'\nurl = '{url}'\n[stream.main]\nsink = 'queue'"
+    ));
+    shops.folder.ok(&["migrate"]);
+    shops.folder.ok(&["consumers", "add", "billing", "--tenant", "acme", "--yes"]);
+    shops.publish("acme", "1");
+
+    let acme = Site::existing(&shops.value("SELECT db FROM shops"));
+    let relay = shops.folder.relay(&[]);
+    acme.wait_for_sql("SELECT count(*) FROM postbox.queue", "1");
+    relay.stop();
+    acme.sql("UPDATE postbox.queue SET received_at = now() - interval '1 hour'");
+
+    let dashboard = shops.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let api = Client::of(&dashboard);
+    until("the survey has ended", || api.get("tenants")["at"].is_string());
+
+    let summary = api.get("tenants");
+    assert_eq!(summary["health"], "failing", "{summary}");
+    assert!(summary["tenants"][0]["lag_s"].as_f64() >= Some(3_600.0), "{summary}");
+}
+
+#[test]
 fn the_worst_tenants_come_first() {
     let shops = Shops::new(&["Acme", "one dead", "two dead"], "");
     shops.add_unmigrated("unmigrated");

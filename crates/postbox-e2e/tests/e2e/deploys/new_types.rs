@@ -140,6 +140,7 @@ fn a_long_rollback_makes_only_overtaken_events_late(server: Server) {
     site.wait_for_effects("shipped paid shipped");
     assert_eq!(dead_events(&site), ["paid", "refunded"]);
     assert!(site.postbox("check").contains("consumer mail: dead events: 2"));
+    assert!(site.postbox("status").contains("mail: dead events that are late: 2"));
     assert_eq!(site.number("SELECT count(DISTINCT error) FROM postbox.queue WHERE error LIKE 'the event is late%'"), 1);
 
     site.postbox("events retry --consumer mail --state dead --yes");

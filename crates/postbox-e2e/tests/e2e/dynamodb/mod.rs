@@ -227,6 +227,17 @@ fn an_operator_finds_and_repairs_an_event() {
     });
 }
 
+#[test]
+fn the_dashboard_repairs_an_event() {
+    let receiver = crate::commands::on_call::Receiver::start();
+    let shop = DynamoSource::migrated(&receiver.stream_keys()).with_short_lease();
+
+    crate::dashboard::sources::repair_stream(&shop.folder, &receiver, |payload| {
+        let event = Event::new("order", "1", "order.placed").json_text(payload);
+        shop.put(&Outbox::item_per_aggregate(&shop.table), &event);
+    });
+}
+
 /// Replication can merge two writes of one item, which loses an event unless each event has an item of its own.
 /// DynamoDB Local has no global tables, so a proxy adds a replica to its description of each table.
 #[test]

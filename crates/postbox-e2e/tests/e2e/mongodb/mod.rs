@@ -139,6 +139,16 @@ fn an_operator_finds_and_repairs_an_event() {
 }
 
 #[test]
+fn the_dashboard_repairs_an_event() {
+    let receiver = crate::commands::on_call::Receiver::start();
+    let shop = MongoSource::migrated(&receiver.stream_keys());
+
+    crate::dashboard::sources::repair_stream(&shop.folder, &receiver, |payload| {
+        shop.put(&Event::new("order", "1", "order.placed").json_text(payload));
+    });
+}
+
+#[test]
 fn a_single_run_delivers_and_an_erasure_removes_the_copies() {
     let shop = MongoSource::migrated("routes = [{ event_type = 'order.*', topic = 'orders' }]\ndead = 'block'");
     for (aggregate, kind) in [("1", "unroutable"), ("1", "order.placed"), ("2", "order.placed")] {

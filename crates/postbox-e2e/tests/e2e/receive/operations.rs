@@ -20,6 +20,7 @@ on_both! {
     status_and_check_lead_to_a_failing_handlers_error
     the_dashboard_lists_each_events_state_for_its_consumer
     a_paused_consumer_receives_but_applies_nothing
+    an_event_shows_its_next_attempt_and_who_discarded_it
 }
 
 /// The steps in the timeline that ends the output of `postbox trace`. A step without a time has the prefix `no time: `.
@@ -74,6 +75,24 @@ fn a_paused_consumer_receives_but_applies_nothing(server: Server) {
 
     site.folder.ok(&["resume", "billing"]);
     assert_eq!(site.apply(1), "a1");
+}
+
+fn an_event_shows_its_next_attempt_and_who_discarded_it(server: Server) {
+    let site = QueueSite::direct(server, "lease = '1h'\nretry.base = '1h'\nretry.pause_max = '1h'");
+    let _relay = site.folder.relay(&[]);
+    site.deliver("a1");
+    site.fail(site.take(1), "no such customer");
+    site.take(1);
+
+    let listed = site.folder.json(&["events", "list", "--consumer", "billing", "--json"]);
+    let id = listed[0]["event_id"].as_str().unwrap();
+    // The first trace is that of the stream, and the second that of the consumer.
+    let trace = || site.folder.json(&["events", "show", id, "--json"])["streams"][1].take();
+    assert!(trace()["next_attempt_at"].is_string(), "{}", trace());
+
+    site.events("discard", &[id, "--why", "a test order"]);
+    assert_eq!(trace()["next_attempt_at"], Value::Null);
+    assert!(trace()["operator"].as_str().unwrap().ends_with(": a test order"), "{}", trace());
 }
 
 fn status_shows_the_consumer_first_and_only_what_is_in_use(server: Server) {

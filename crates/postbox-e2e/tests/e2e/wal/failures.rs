@@ -148,6 +148,15 @@ fn an_operator_finds_and_repairs_an_event() {
 }
 
 #[test]
+fn the_dashboard_repairs_an_event() {
+    let site = WalSite::new().with_short_lease();
+    let receiver = on_call::Receiver::start();
+    site.install("", &receiver.stream_keys());
+
+    crate::dashboard::sources::repair_stream(&site.folder, &receiver, |payload| site.publish(&format!("a{payload}")));
+}
+
+#[test]
 fn the_servers_transaction_timeout_does_not_stop_the_stream_on_18() {
     let site = WalSite::on(postbox_testkit::services::PgVersion::V18, "max_slot_wal_keep_size=1GB");
     site.install("", "");
