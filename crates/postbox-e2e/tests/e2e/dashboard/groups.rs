@@ -82,7 +82,7 @@ fn a_long_error_selects_its_group(server: Server) {
 
     let log = api.get("operations");
     let selection = log["operations"][0]["selection"].as_str().unwrap();
-    assert!(selection.contains("--error-pattern \"long ") && selection.chars().count() < 300, "{selection}");
+    assert!(selection.contains("--error-pattern \"long ") && selection.ends_with("...\""), "{selection}");
 }
 
 fn a_group_that_has_changed_is_refused(server: Server) {
