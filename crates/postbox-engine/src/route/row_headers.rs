@@ -70,9 +70,16 @@ fn push_foreign(into: &mut Headers, count: usize, name: &str, value: &str) {
     }
 
     let is_taken = our_value.is_some() || NEVER_FROM_A_ROW.iter().any(|ours| is_same_name(ours, name));
+    // Names such as `a` and `A` are two headers if their values differ, as they are in postbox's own outbox.
+    let has_other_spelling = into
+        .iter()
+        .any(|(other, other_value)| other != name && is_same_name(other, name) && other_value != value.as_bytes());
+
     // `replace` removes earlier spellings of the name, which would be the same header over HTTP.
     if is_taken {
         into.replace(&format!("{ROW_HEADER_PREFIX}{name}"), value.as_bytes());
+    } else if has_other_spelling {
+        into.push(name, value.as_bytes());
     } else {
         into.replace(name, value.as_bytes());
     }

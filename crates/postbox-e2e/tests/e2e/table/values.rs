@@ -14,6 +14,7 @@ on_both_servers! {
     an_offset_from_utc_has_its_usual_sign
     a_zero_time_is_not_a_publication
     a_rows_headers_do_not_replace_ours
+    headers_that_differ_only_in_case_are_both_sent
 }
 
 #[test]
@@ -121,4 +122,14 @@ fn a_rows_headers_do_not_replace_ours(site: &TableSite) {
         "row_Event-Id": "cause", "row_event_type": "Placed", "row_replay": "true", "row_outbox_id": "9",
     });
     assert_eq!(message["headers"], expected);
+}
+
+fn headers_that_differ_only_in_case_are_both_sent(site: &TableSite) {
+    site.install("", "");
+    site.insert("a1");
+    site.sql(r#"UPDATE outbox SET headers = '{"A": "2", "a": "1"}'"#);
+
+    let message = site.relay_once(1).remove(0);
+    assert_eq!(message["headers"]["A"], "2");
+    assert_eq!(message["headers"]["a"], "1");
 }
