@@ -28,12 +28,22 @@ pub struct Work {
     pub unhandled: u64,
     /// The number of events that have stepped aside, for each type.
     pub aside: BTreeMap<String, u64>,
+    /// The types that wait, because their handlers keep failing.
+    pub outages: Vec<Outage>,
     /// The total of failed attempts.
     pub failures: u64,
     /// The total of events that were dropped because the consumer's `event_types` does not list their type.
     pub ignored: u64,
     /// Whether an event has been due for `SILENCE_MAX`, or has a lease.
     pub(super) needs_worker: bool,
+}
+
+#[derive(Clone, Debug, PartialEq)]
+pub struct Outage {
+    pub event_type: String,
+    pub duration: Duration,
+    /// The error of the last attempt, unless its event is gone.
+    pub error: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -76,6 +86,8 @@ impl Queue {
     pub(super) async fn work(&self, consumer: &str) -> Result<Work, SourceError> {
         let name = self.dialect.literal(consumer);
         let mut work = self.totals(&name).await?;
+        work.outages = self.outages(&name).await?;
+
         let leases = self.query(ACTION, self.open_leases_sql(&name)).await?;
         let leases = leases.iter().map(OpenLease::read).collect::<Result<Vec<_>, SourceError>>()?;
 
@@ -138,6 +150,24 @@ impl Queue {
             needs_worker: row.flag(4)?,
             ..Work::default()
         })
+    }
+
+    /// Leaves out a wait that the next worker would end, because nothing has failed for ten minutes.
+    async fn outages(&self, name: &str) -> Result<Vec<Outage>, SourceError> {
+        let read_outages = format!(
+            "SELECT o.event_type, {duration},
+               (SELECT e.error FROM {schema}.queue e WHERE e.consumer = o.consumer AND e.lane = o.lane AND e.id = o.id)
+             FROM {schema}.queue_outage o
+             WHERE o.consumer = {name} AND o.since IS NOT NULL AND o.failed_at > {now} - INTERVAL '10' MINUTE
+             ORDER BY o.event_type",
+            duration = self.age_sql("o.since"),
+            schema = self.schema,
+            now = self.now_sql(),
+        );
+
+        let outage =
+            |row: &Row| Ok(Outage { event_type: row.text(0), duration: age(row, 1)?, error: row.optional_string(2) });
+        self.query(ACTION, read_outages).await?.iter().map(outage).collect()
     }
 
     /// Selects what [`read_worker`] reads.

@@ -3667,8 +3667,8 @@ COMMIT;
 -- compatible-from: 1
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. The routines in
--- removed.sql only fail with their upgrade step.
+-- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
+-- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -3676,16 +3676,35 @@ SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
 
 ALTER TABLE `postbox`.queue_consumer
   ADD COLUMN is_new      boolean NOT NULL DEFAULT FALSE,
-  ADD COLUMN may_replace varbinary(255);
+  ADD COLUMN may_replace varbinary(255),
+  ADD COLUMN rate        varbinary(16);
 
 ALTER TABLE `postbox`.queue_counter
-  ADD COLUMN late_at datetime(6);
+  ADD COLUMN late_at  datetime(6),
+  ADD COLUMN paced_us bigint NOT NULL DEFAULT 0;
 
 ALTER TABLE `postbox`.queue_worker
   ADD COLUMN timeout_ms int,
-  ADD COLUMN refused    mediumtext;
+  ADD COLUMN refused    mediumtext,
+  ADD COLUMN rate       varbinary(16);
 
 SET lock_wait_timeout = @postbox_lock_wait;
+
+-- One row for each type whose latest attempts have all failed; see outages.sql.
+CREATE TABLE `postbox`.queue_outage (
+  consumer   varbinary(255)  NOT NULL,
+  event_type varbinary(1020) NOT NULL,  -- its first 255 characters
+  lanes      varbinary(256)  NOT NULL,  -- the lanes of those attempts, one after the other, until the type waits
+  lane       binary(16)      NOT NULL,  -- with `id`, the event that has failed last
+  id         bigint          NOT NULL,
+  failed_at  datetime(6)     NOT NULL,
+  since      datetime(6),               -- null until the type waits
+  probe      binary(16),                -- the only lane that may run meanwhile
+  probed_at  datetime(6),
+  retried_at datetime(6),               -- the last probe with an event that had failed before
+
+  PRIMARY KEY (consumer, event_type)
+) ENGINE = InnoDB;
 
 -- When the first event of each type arrived; see new_types.sql.
 CREATE TABLE `postbox`.queue_type (
@@ -4289,6 +4308,192 @@ BEGIN
   ORDER BY l.due_at
   LIMIT 1;
 END;;
+CREATE PROCEDURE `postbox`.queue_allowance(
+  who             varbinary(255),
+  rate            varchar(16) CHARACTER SET ascii,
+  OUT events      int,
+  OUT from_us     bigint,
+  OUT interval_us double
+)
+READS SQL DATA
+BEGIN
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  SET interval_us = CASE right(rate, 1) WHEN 's' THEN 1e6 WHEN 'm' THEN 60e6 ELSE 3600e6 END / substring_index(rate, '/', 1);
+
+  -- The time is in the future only if the server's clock was set back.
+  SELECT now_us - least(abs(now_us - coalesce(max(c.paced_us), 0)), floor(interval_us) + 150000) INTO from_us
+  FROM `postbox`.queue_counter c
+  WHERE c.consumer = who;
+
+  SET events = floor((now_us - from_us) / interval_us);
+END;;
+CREATE PROCEDURE `postbox`.queue_spend(who varbinary(255), events int, from_us bigint, interval_us double)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE until_us bigint DEFAULT from_us + floor(events * interval_us);
+
+  IF events > 0 THEN
+    INSERT INTO `postbox`.queue_counter (consumer, paced_us)
+    VALUES (who, until_us)
+    ON DUPLICATE KEY UPDATE paced_us = until_us;
+  END IF;
+END;;
+CREATE PROCEDURE `postbox`.queue_note_failure(who varbinary(255), this binary(16), place bigint)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE type varbinary(1020);
+
+  SELECT max(left(e.event_type, 255)) INTO type
+  FROM `postbox`.queue e
+  WHERE e.consumer = who AND e.lane = this AND e.id = place;
+
+  -- MySQL assigns from left to right, so `since` sees the new lanes.
+  IF type IS NOT NULL THEN
+    INSERT INTO `postbox`.queue_outage (consumer, event_type, lanes, lane, id, failed_at)
+    VALUES (who, type, this, this, place, utc_timestamp(6))
+    ON DUPLICATE KEY UPDATE lanes = IF(since IS NULL AND locate(this, lanes) = 0, concat(lanes, this), lanes),
+      since = coalesce(since, IF(length(lanes) >= 16 * 16, utc_timestamp(6), NULL)),
+      lane = this,
+      id = place,
+      failed_at = utc_timestamp(6),
+      probe = nullif(probe, this);
+  END IF;
+END;;
+CREATE PROCEDURE `postbox`.queue_park(who varbinary(255), this binary(16), start bigint, OUT is_parked boolean)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE type varbinary(1020);
+  DECLARE has_failed boolean;
+  DECLARE parked_at datetime(6);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  SELECT IF(e.state = 'dead', NULL, left(e.event_type, 255)), e.retry_at IS NOT NULL INTO type, has_failed
+  FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+  WHERE e.consumer = who AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
+  ORDER BY e.id
+  LIMIT 1;
+
+  -- A day has room for a wait of 1,000 days.
+  SELECT TIMESTAMP '8000-01-01 00:00:00' + INTERVAL (crc32(type) & 131071) * 2 + has_failed DAY
+    + INTERVAL greatest(timestampdiff(MICROSECOND, o.since, utc_timestamp(6)), 0) DIV 1000 MICROSECOND
+  INTO parked_at
+  FROM `postbox`.queue_outage o
+  WHERE o.consumer = who AND o.event_type = type AND o.since IS NOT NULL AND NOT (o.probe <=> this);
+
+  SET is_parked = parked_at IS NOT NULL;
+
+  IF is_parked THEN
+    UPDATE `postbox`.queue_lane
+    SET due_at = parked_at
+    WHERE consumer = who AND lane = this;
+  END IF;
+END;;
+CREATE PROCEDURE `postbox`.queue_probe(who varbinary(255), type varbinary(1020), unfailed_at datetime(6))
+MODIFIES SQL DATA
+probing: BEGIN
+  DECLARE tried_at datetime(6) DEFAULT unfailed_at + INTERVAL 1 DAY;
+  DECLARE chosen binary(16);
+  DECLARE is_early, is_retry boolean;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  SELECT o.probed_at > utc_timestamp(6) - INTERVAL 800000 MICROSECOND
+      OR l.lane IS NOT NULL AND (l.due_at IS NULL OR l.due_at <= utc_timestamp(6)),
+    timestampdiff(SECOND, coalesce(o.retried_at, o.since), utc_timestamp(6))
+      >= least(greatest(timestampdiff(SECOND, o.since, utc_timestamp(6)) / 10, 3), 60)
+  INTO is_early, is_retry
+  FROM `postbox`.queue_outage o
+  LEFT JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = o.consumer AND l.lane = o.probe
+  WHERE o.consumer = who AND o.event_type = type;
+
+  IF is_early THEN
+    LEAVE probing;
+  END IF;
+
+  IF is_retry THEN
+    SELECT l.lane INTO chosen
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+    WHERE l.consumer = who AND l.due_at >= tried_at AND l.due_at < tried_at + INTERVAL 1 DAY
+    ORDER BY l.due_at
+    LIMIT 1;
+  END IF;
+
+  SET is_retry = chosen IS NOT NULL;
+
+  IF is_retry THEN
+    BEGIN END;
+  ELSEIF rand() < 0.5 THEN
+    SELECT l.lane INTO chosen
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+    WHERE l.consumer = who AND l.due_at >= unfailed_at AND l.due_at < tried_at
+    ORDER BY l.due_at
+    LIMIT 1;
+  ELSE
+    SELECT l.lane INTO chosen
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+    WHERE l.consumer = who AND l.due_at >= unfailed_at AND l.due_at < tried_at
+    ORDER BY l.due_at DESC
+    LIMIT 1;
+  END IF;
+
+  IF chosen IS NOT NULL THEN
+    UPDATE `postbox`.queue_lane
+    SET due_at = utc_timestamp(6)
+    WHERE consumer = who AND lane = chosen;
+
+    UPDATE `postbox`.queue_outage
+    SET probe = chosen, probed_at = utc_timestamp(6), retried_at = IF(is_retry, utc_timestamp(6), retried_at)
+    WHERE consumer = who AND event_type = type;
+  END IF;
+END;;
+CREATE PROCEDURE `postbox`.queue_review_outages(who varbinary(255))
+MODIFIES SQL DATA
+reviewing: BEGIN
+  DECLARE first_day, days_at datetime(6) DEFAULT '8000-01-01';  -- days_at is the start of one type's two days
+  DECLARE parked_at datetime(6);
+  DECLARE slot int;
+  DECLARE type varbinary(1020);
+  DECLARE is_stale boolean;
+
+  LOOP
+    SELECT min(l.due_at), EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_outage o
+      WHERE o.consumer = who AND o.failed_at < utc_timestamp(6) - INTERVAL 10 MINUTE
+    )
+    INTO parked_at, is_stale
+    FROM `postbox`.queue_lane l
+    WHERE l.consumer = who AND l.due_at >= days_at;
+
+    IF is_stale THEN
+      DELETE FROM `postbox`.queue_outage
+      WHERE consumer = who AND failed_at < utc_timestamp(6) - INTERVAL 10 MINUTE;
+    END IF;
+
+    IF (parked_at < '8999-01-01') IS NOT TRUE THEN
+      LEAVE reviewing;
+    END IF;
+
+    SET slot = timestampdiff(DAY, first_day, parked_at) DIV 2;
+    SET days_at = first_day + INTERVAL slot * 2 DAY;
+
+    SELECT max(o.event_type) INTO type
+    FROM `postbox`.queue_outage o
+    WHERE o.consumer = who AND o.since IS NOT NULL AND crc32(o.event_type) & 131071 = slot;
+
+    IF type IS NOT NULL THEN
+      CALL `postbox`.queue_probe(who, type, days_at);
+    ELSE
+      UPDATE `postbox`.queue_lane FORCE INDEX (queue_lane_due)
+      SET due_at = utc_timestamp(6)
+      WHERE consumer = who AND due_at >= days_at AND due_at < days_at + INTERVAL 2 DAY
+      ORDER BY due_at
+      LIMIT 5000;
+    END IF;
+
+    SET days_at = days_at + INTERVAL 2 DAY;
+  END LOOP;
+END;;
 CREATE PROCEDURE `postbox`.queue_wake(who varbinary(255))
 MODIFIES SQL DATA
 waking: BEGIN
@@ -4297,6 +4502,8 @@ waking: BEGIN
   DECLARE type longtext CHARACTER SET utf8mb4;
   DECLARE version int;
   DECLARE rests boolean;
+
+  CALL `postbox`.queue_review_outages(who);
 
   LOOP
     CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
@@ -4568,7 +4775,7 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE this binary(16);
   DECLARE first_id, last_id bigint;
-  DECLARE was_refused, is_stale, has_aside boolean;
+  DECLARE was_refused, is_stale, has_aside, has_failed boolean;
 
   -- A new search for each lane would pass the index entries of all those that are already released.
   DECLARE leased CURSOR FOR
@@ -4586,8 +4793,9 @@ BEGIN
     END IF;
 
     SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR),
-      EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = name)
-    INTO was_refused, is_stale, has_aside
+      EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = name),
+      EXISTS (SELECT 1 FROM `postbox`.queue_outage o WHERE o.consumer = name)
+    INTO was_refused, is_stale, has_aside, has_failed
     FROM `postbox`.queue e FORCE INDEX (PRIMARY)
     LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
     WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
@@ -4615,6 +4823,16 @@ BEGIN
       FROM `postbox`.queue e FORCE INDEX (PRIMARY)
       WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
       ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
+    END IF;
+
+    -- A success ends its type's wait; see outages.sql.
+    IF has_failed THEN
+      DELETE FROM `postbox`.queue_outage
+      WHERE consumer = name AND event_type IN (
+        SELECT CAST(left(e.event_type, 255) AS binary)
+        FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+        WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+      );
     END IF;
 
     INSERT INTO `postbox`.queue_applied (consumer, applied_at, event_id)
@@ -4729,6 +4947,11 @@ BEGIN
       CALL `postbox`.queue_count(name, 1, 0);
     END IF;
 
+    -- A conflict with another transaction defers an event for at most 100 ms.
+    IF size = 1 AND (verdict = 'failed' OR verdict = 'deferred' AND due > utc_timestamp(6) + INTERVAL 100000 MICROSECOND) THEN
+      CALL `postbox`.queue_note_failure(name, this, first_id);
+    END IF;
+
     CALL `postbox`.queue_advance(name, this);
   END LOOP;
   CLOSE leased;
@@ -4793,14 +5016,16 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE is_stale boolean;
   DECLARE timeout int;
+  DECLARE own_rate varbinary(16);
   DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
 
-  SELECT max(json_value(d.options, '$.timeout_ms') + 0) INTO timeout
+  SELECT max(json_value(d.options, '$.timeout_ms') + 0), max(nullif(json_value(d.options, '$.rate'), 'null'))
+  INTO timeout, own_rate
   FROM `postbox`.queue_declaration d
   WHERE d.consumer = who AND d.declarer = caller;
 
-  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at, timeout_ms)
-  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6), timeout)
+  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at, timeout_ms, rate)
+  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6), timeout, own_rate)
   ON DUPLICATE KEY UPDATE concurrency = slots, held = holding, seen_at = utc_timestamp(6);
 
   SELECT count(*) INTO is_stale
@@ -4832,7 +5057,7 @@ CREATE PROCEDURE `postbox`.queue_prepare_worker(
 )
 MODIFIES SQL DATA
 BEGIN
-  DECLARE has_list, has_unhandled, waits boolean;
+  DECLARE has_list, has_unhandled, has_parked, waits boolean;
   DECLARE present, known bigint;
   DECLARE started datetime(6);
   DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
@@ -4841,8 +5066,13 @@ BEGIN
 
   SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL,
     w.revision, w.event_types, w.started_at,
-    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who)
-  INTO has_list, present, waits, known, types, started, has_unhandled
+    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who),
+    EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
+    )
+  INTO has_list, present, waits, known, types, started, has_unhandled, has_parked
   FROM `postbox`.queue_consumer c
   LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
   WHERE c.consumer = who;
@@ -4873,6 +5103,22 @@ BEGIN
     CALL `postbox`.queue_returning(who, types, started, late);
   END IF;
 
+  -- A lane is owed nothing only if it is in the second day of a type that waits.
+  IF has_parked THEN
+    SELECT IF(count(*) > 0, json_array_append(late, '$', ''), late) INTO late
+    FROM (
+      SELECT 1
+      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
+        AND timestampdiff(DAY, '8000-01-01', l.due_at) NOT IN (
+          SELECT (crc32(o.event_type) & 131071) * 2 + 1
+          FROM `postbox`.queue_outage o
+          WHERE o.consumer = who AND o.since IS NOT NULL
+        )
+      LIMIT 1
+    ) owed;
+  END IF;
+
   IF waits THEN
     SET late = NULL;
   END IF;
@@ -4893,7 +5139,11 @@ BEGIN
   DECLARE taken, room, size int DEFAULT 0;
   DECLARE start, bytes bigint DEFAULT 0;
   DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
-  DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
+  DECLARE has_trial, trial, is_abandoned, is_refused, is_last, has_waits, is_parked boolean DEFAULT FALSE;
+  DECLARE own_rate varbinary(16);
+  DECLARE allowed, leased int DEFAULT 0;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
   DECLARE types, late, others, refusals longtext CHARACTER SET utf8mb4 DEFAULT '[]';
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
 
@@ -4904,10 +5154,25 @@ BEGIN
     CALL `postbox`.queue_return(name, late, max);
   END IF;
 
-  SELECT count(*) > 0, (SELECT w.refused FROM `postbox`.queue_worker w WHERE w.consumer = name AND w.id = taker)
-  INTO has_trial, refusals
-  FROM `postbox`.queue_lease s
-  WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE;
+  SELECT w.refused, coalesce(w.rate, c.rate),
+    EXISTS (SELECT 1 FROM `postbox`.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL),
+    EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lease s
+      WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
+    )
+  INTO refusals, own_rate, has_waits, has_trial
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = taker
+  WHERE c.consumer = name;
+
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+
+    SET max = least(max, slots, allowed);
+    SET batch = least(batch, allowed DIV greatest(max, 1));
+  END IF;
 
   WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
     SET lease_id = unhex(replace(uuid(), '-', '')),
@@ -4932,9 +5197,14 @@ BEGIN
       -- A trial needs a free slot, and the worker takes nothing else until it has one.
       SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
 
+      SET is_parked = FALSE;
       IF NOT is_last AND is_refused THEN
         CALL `postbox`.queue_pass_over(name, this, start, NULL, others);
+      ELSEIF NOT is_last AND has_waits THEN
+        CALL `postbox`.queue_park(name, this, start, is_parked);
+      END IF;
 
+      IF NOT is_last AND (is_refused OR is_parked) THEN
         -- As in queue_lease_lane().
         SET bytes = bytes + 32768;
         SET is_last = bytes >= 16777216;
@@ -4951,9 +5221,14 @@ BEGIN
       );
 
       SET taken = taken + 1,
+        leased = leased + size,
         has_trial = has_trial OR trial;
     END IF;
   END WHILE;
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_spend(name, leased, from_us, interval_us);
+  END IF;
 
   -- A worker that ends when the queue is empty must not wait for its next heartbeat.
   IF taken = 0 THEN
@@ -4979,6 +5254,12 @@ CREATE PROCEDURE `postbox`.queue_lease_run(
 MODIFIES SQL DATA
 leasing: BEGIN
   DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE has_waits, is_parked boolean;
+  DECLARE own_rate varbinary(16);
+  DECLARE size_before int DEFAULT size;
+  DECLARE allowed int;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
 
   CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
 
@@ -4987,7 +5268,32 @@ leasing: BEGIN
     LEAVE leasing;
   END IF;
 
+  SELECT c.rate, EXISTS (SELECT 1 FROM `postbox`.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL)
+  INTO own_rate, has_waits
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  IF has_waits THEN
+    CALL `postbox`.queue_park(name, this, start, is_parked);
+  END IF;
+
+  -- As in queue_lease_lane().
+  IF is_parked THEN
+    SET bytes = bytes + 32768;
+    SET room = IF(bytes < 16777216, room, 0);
+    LEAVE leasing;
+  END IF;
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+    SET room = least(room, allowed);
+  END IF;
+
   CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_spend(name, size - size_before, from_us, interval_us);
+  END IF;
 
   -- take() would choose this lane again.
   IF others <> '[]' THEN
@@ -5105,6 +5411,26 @@ BEGIN
     );
     SET list = json_merge_preserve(list, json_object('code', 'frozen', 'subject', worker, 'text', message));
   END IF;
+
+  SET exact = '';
+  outages: LOOP
+    SELECT min(o.event_type) INTO exact
+    FROM `postbox`.queue_outage o
+    WHERE o.consumer = who AND o.event_type > exact AND o.since IS NOT NULL;
+
+    IF exact IS NULL THEN
+      LEAVE outages;
+    END IF;
+
+    SET type = exact;
+    CALL `postbox`.queue_quote(type, quoted);
+
+    SET message = concat(
+      'the events of the type ', quoted, ' keep failing in consumer ', name, ', so they wait until one of them succeeds; ',
+      'hint: `postbox status` shows the error'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'outage', 'subject', type, 'text', message));
+  END LOOP;
 
   REPEAT
     CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
@@ -5246,7 +5572,13 @@ checking: BEGIN
     LEAVE checking;
   END IF;
 
-  IF new_name IS NOT NULL THEN
+  IF CAST(new_name AS binary) = who THEN
+    SET message = concat(
+      'consumer ', name, ' was moved to another database, so this worker gets no events; hint: run the worker on that database'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'moved', 'subject', '', 'text', message));
+    LEAVE checking;
+  ELSEIF new_name IS NOT NULL THEN
     CALL `postbox`.queue_quote(new_name, quoted);
 
     SET message = concat(
@@ -5333,9 +5665,9 @@ BEGIN
     WHEN 'timeout_ms' THEN 2000000000
   END;
 
-  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'worker', 'process', 'event_types', 'topics') THEN
+  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'worker', 'process', 'event_types', 'topics') THEN
     SET problem = concat('unknown option ', left(name, 18),
-      '; hint: use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
+      '; hint: use event_types, topics, rate, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
     SET problem = left(problem, 128);
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
   END IF;
@@ -5348,6 +5680,9 @@ BEGIN
   ELSEIF exact = 'dead_blocks' THEN
     SET problem = 'true or false',
       is_valid = value IN ('true', 'false');
+  ELSEIF exact = 'rate' THEN
+    SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
+      is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
   ELSEIF exact IN ('worker', 'process') THEN
     SET problem = 'a UUID',
       is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
@@ -5366,6 +5701,10 @@ BEGIN
         AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
         AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
     END WHILE;
+
+    IF exact <> 'topics' AND label REGEXP '[*]|[#]$|(^|[.])>$' THEN
+      SET problem = 'full names, and no patterns';
+    END IF;
   END IF;
 
   IF is_valid IS NOT TRUE THEN
@@ -5419,6 +5758,7 @@ declaring: BEGIN
     c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
     c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
     c.dead_blocks = coalesce(blocks, c.dead_blocks),
+    c.rate = IF(json_contains_path(given, 'one', '$.rate'), nullif(json_value(given, '$.rate'), 'null'), c.rate),
     c.may_replace = NULL
   WHERE c.consumer = who AND caller IS NULL;
 
@@ -5644,5 +5984,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 8, '907fe54fdbd2d01b', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 8, '865484c506f07fcf', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

@@ -6152,14 +6152,19 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 10) THEN
 IF ARRAY[
-  'column queue_consumer.is_new', 'column queue_consumer.may_replace', 'column queue_counter.late_at',
-  'column queue_worker.timeout_ms', 'column queue_worker.refused', 'column queue_type.event_type',
-  'key queue_type.PRIMARY', 'column queue_type.first_at', 'column queue_future.id',
-  'column queue_future.stored_at', 'column queue_future.event_id', 'key queue_future.PRIMARY',
-  'column queue_future.lane', 'column queue_future.digest', 'column queue_future.aggregate_seq',
-  'column queue_future.schema_version', 'column queue_future.event_type', 'column queue_future.topic',
-  'column queue_future.aggregate_type', 'column queue_future.aggregate_id', 'column queue_future.content_type',
-  'column queue_future.headers', 'column queue_future.payload'
+  'column queue_consumer.is_new', 'column queue_consumer.may_replace', 'column queue_consumer.rate',
+  'column queue_counter.late_at', 'column queue_counter.paced_us', 'column queue_worker.timeout_ms',
+  'column queue_worker.refused', 'column queue_worker.rate', 'column queue_outage.consumer',
+  'column queue_outage.event_type', 'column queue_outage.lanes', 'column queue_outage.lane',
+  'column queue_outage.id', 'column queue_outage.failed_at', 'column queue_outage.since',
+  'column queue_outage.probe', 'column queue_outage.probed_at', 'column queue_outage.retried_at',
+  'key queue_outage.PRIMARY', 'column queue_type.event_type', 'key queue_type.PRIMARY',
+  'column queue_type.first_at', 'column queue_future.id', 'column queue_future.stored_at',
+  'column queue_future.event_id', 'key queue_future.PRIMARY', 'column queue_future.lane',
+  'column queue_future.digest', 'column queue_future.aggregate_seq', 'column queue_future.schema_version',
+  'column queue_future.event_type', 'column queue_future.topic', 'column queue_future.aggregate_type',
+  'column queue_future.aggregate_id', 'column queue_future.content_type', 'column queue_future.headers',
+  'column queue_future.payload'
 ] <@ ARRAY(
 SELECT 'column ' || c.relname || '.' || a.attname
 FROM pg_class c
@@ -6187,8 +6192,8 @@ EXECUTE $step$
 -- compatible-from: 7
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. The routines in
--- removed.sql only fail with their upgrade step.
+-- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
+-- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
 
 -- The view comes before its table, because its readers lock them in that order.
 CREATE OR REPLACE VIEW "postbox".queue_event AS
@@ -6244,14 +6249,37 @@ CROSS JOIN LATERAL (
 
 ALTER TABLE "postbox".queue_consumer
   ADD COLUMN is_new      boolean NOT NULL DEFAULT false,
-  ADD COLUMN may_replace text COLLATE "C";
+  ADD COLUMN may_replace text COLLATE "C",
+  ADD COLUMN rate        text;
 
 ALTER TABLE "postbox".queue_counter
-  ADD COLUMN late_at timestamptz;
+  ADD COLUMN late_at  timestamptz,
+  ADD COLUMN paced_us bigint NOT NULL DEFAULT 0;
 
 ALTER TABLE "postbox".queue_worker
   ADD COLUMN timeout_ms integer,
-  ADD COLUMN refused    jsonb;
+  ADD COLUMN refused    jsonb,
+  ADD COLUMN rate       text;
+
+-- Finds the events that a backfill has placed.
+CREATE INDEX queue_past ON "postbox".queue (consumer, event_id)
+WHERE last_outcome = 'past';
+
+-- One row for each type whose latest attempts have all failed; see outages.sql. A transaction locks the consumer's row in
+-- queue_counter before it changes these rows.
+CREATE TABLE "postbox".queue_outage (
+  consumer   text COLLATE "C" NOT NULL,
+  event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
+  lanes      uuid[]      NOT NULL,               -- the lanes of those attempts, until the type waits
+  lane       uuid        NOT NULL,               -- with `id`, the event that has failed last
+  id         bigint      NOT NULL,
+  failed_at  timestamptz NOT NULL DEFAULT now(),
+  since      timestamptz,                        -- null until the type waits
+  probe      uuid,                               -- the only lane that may run meanwhile
+  probed_at  timestamptz,
+  retried_at timestamptz,                        -- the last probe with an event that had failed before
+  PRIMARY KEY (consumer, event_type)
+) WITH (fillfactor = 20);
 
 -- When the first event of each type arrived; see new_types.sql.
 CREATE TABLE "postbox".queue_type (
@@ -6279,6 +6307,8 @@ CREATE TABLE "postbox".queue_future (
 
 CREATE INDEX queue_future_age ON "postbox".queue_future (stored_at);
 
+COMMENT ON TABLE "postbox".queue_outage IS
+  'postbox: the event types whose handlers keep failing.';
 COMMENT ON TABLE "postbox".queue_type IS
   'postbox: when the first event of each type arrived.';
 COMMENT ON TABLE "postbox".queue_future IS
@@ -6451,6 +6481,7 @@ DECLARE
   END;
   expected text;
   is_valid boolean := false;
+  pattern  text;
 BEGIN
   IF highest IS NOT NULL THEN
     expected := format('a whole number from %s to %s', lowest, highest);
@@ -6458,6 +6489,9 @@ BEGIN
   ELSIF key = 'dead_blocks' THEN
     expected := 'true or false';
     is_valid := jsonb_typeof(value) = 'boolean';
+  ELSIF key = 'rate' THEN
+    expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
+    is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
   ELSIF key IN ('worker', 'process') THEN
     expected := 'a UUID';
     is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
@@ -6471,17 +6505,21 @@ BEGIN
         jsonb_typeof(item) = 'string'
         AND length(name) BETWEEN 1 AND 255
         AND name !~ '^[[:space:]]|[[:space:]]$'
-        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$'))
-      INTO is_valid
+        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$')),
+        min(name) FILTER (WHERE key <> 'topics' AND name ~ '[*]|[#]$|(^|[.])>$')
+      INTO is_valid, pattern
       FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
     END IF;
   ELSE
     RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
       USING ERRCODE = 'PB012',
-      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms or dead_blocks.';
+      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks or rate.';
   END IF;
 
-  IF is_valid IS NOT TRUE THEN
+  IF pattern IS NOT NULL THEN
+    RAISE EXCEPTION 'event_types must be full names, but % is a pattern', quote_literal(left(pattern, 200))
+      USING ERRCODE = 'PB012', HINT = 'List each event type, or leave the key out to get all types.';
+  ELSIF is_valid IS NOT TRUE THEN
     RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
       USING ERRCODE = 'PB012';
   END IF;
@@ -6509,7 +6547,8 @@ BEGIN
 
   -- An old replica must still start. It gets no events.
   IF new_name IS NOT NULL THEN
-    RAISE WARNING 'consumer % was renamed to %', consumer, new_name;
+    RAISE WARNING 'consumer % was %', consumer,
+      CASE new_name WHEN consumer THEN 'moved to another database' ELSE 'renamed to ' || new_name END;
     RETURN;
   END IF;
 
@@ -6528,6 +6567,7 @@ BEGIN
     backoff_max_ms = coalesce((shared -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
     lease_ms = coalesce((shared -> 'lease_ms')::bigint, c.lease_ms),
     dead_blocks = coalesce((shared -> 'dead_blocks')::boolean, c.dead_blocks),
+    rate = CASE WHEN shared -> 'rate' IS NULL THEN c.rate ELSE shared ->> 'rate' END,
     may_replace = CASE WHEN worker IS NOT NULL THEN c.may_replace END,
     event_types = (
       SELECT jsonb_agg(DISTINCT name)
@@ -7263,6 +7303,11 @@ DECLARE
   addresses tid[];
   has_aside boolean;
 
+  -- For outages.sql.
+  failed     "postbox".queue_lease[];
+  has_failed boolean;
+  succeeded  text[];
+
   -- One element for each run of events that was applied.
   runs       integer := 0;
   run_leases uuid[];
@@ -7297,6 +7342,13 @@ BEGIN
         WHEN 'unhandled' THEN unhandled := unhandled || lease;
         ELSE NULL;
       END CASE;
+
+      -- A conflict with another transaction defers an event for at most 100 ms.
+      IF cardinality(lease.lanes) = 1 AND lease.firsts = lease.lasts AND (
+        lease.state = 'failed' OR lease.state = 'deferred' AND lease.retry_at > clock_timestamp() + interval '100 ms'
+      ) THEN
+        failed := failed || lease;
+      END IF;
     END IF;
   END LOOP;
 
@@ -7318,9 +7370,15 @@ BEGIN
       SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
       FROM applied a
       GROUP BY 2, 3)
-    SELECT array_agg(a.ctid), EXISTS (SELECT FROM "postbox".queue_unhandled u WHERE u.consumer = consumer)
-    INTO addresses, has_aside
+    SELECT array_agg(a.ctid),
+      EXISTS (SELECT FROM "postbox".queue_unhandled u WHERE u.consumer = consumer),
+      EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = consumer)
+    INTO addresses, has_aside, has_failed
     FROM applied a;
+
+    IF has_failed OR failed IS NOT NULL THEN
+      succeeded := ARRAY(SELECT left(e.event_type, 255) FROM "postbox".queue e WHERE e.ctid = ANY (addresses));
+    END IF;
 
     DELETE FROM "postbox".queue e
     WHERE e.ctid = ANY (addresses);
@@ -7340,6 +7398,18 @@ BEGIN
 
   IF failures > 0 THEN
     PERFORM "postbox".queue_count(consumer, failures, 0);
+  END IF;
+
+  IF failed IS NOT NULL THEN
+    PERFORM "postbox".queue_lock_counter(consumer);
+
+    FOREACH lease IN ARRAY failed LOOP
+      PERFORM "postbox".queue_note_failure(consumer, lease.lanes[1], lease.firsts[1]);
+    END LOOP;
+  END IF;
+
+  IF succeeded IS NOT NULL THEN
+    PERFORM "postbox".queue_note_success(consumer, succeeded);
   END IF;
 
   IF unhandled IS NOT NULL THEN
@@ -7411,6 +7481,7 @@ DECLARE
   fresh     uuid[];
   is_repeat boolean[];                           -- for each event; null if all are fresh
   this      uuid;
+  past_ids  bigint[] := nullif(current_setting('postbox.past_ids', true), '');
 BEGIN
   -- The commit must be durable, because the broker forgets these messages after it.
   IF current_setting('synchronous_commit') = 'off' THEN
@@ -7470,11 +7541,13 @@ BEGIN
     INSERT INTO "postbox".queue AS e (
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload, digest)
+      schema_version, content_type, headers, payload, digest, last_outcome)
     SELECT
-      consumer, last_id + n, event_ids[n], lanes[n], replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
+      consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
+      replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
       errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
-      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n]
+      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
+      CASE WHEN past_ids IS NOT NULL THEN 'past' END
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
@@ -7486,8 +7559,8 @@ BEGIN
   GROUP BY s.lane
   ORDER BY s.lane
   ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = l.head
-  WHERE false;
+  SET head = excluded.head, due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
+  WHERE excluded.head < l.head;
 
   last_id := last_id + total;
 
@@ -7536,7 +7609,7 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   this      record;                              -- the current lane
-  event     record;
+  event     "postbox".queue;
   events    text[] := '{}';
   bytes     bigint := 0;
   leased    tid[] := '{}';                       -- the lanes of all new leases
@@ -7552,6 +7625,8 @@ DECLARE
   others    text[] := '{}';                      -- the versions that are left for other workers
   passes    integer := 500;                      -- how many more events this call may pass over
   is_passed boolean;
+  has_waits boolean;                             -- see outages.sql
+  parks     integer := 0;
 
   -- A FOR loop would read ahead, and lock lanes that it does not need.
   due CURSOR FOR
@@ -7579,8 +7654,10 @@ BEGIN
     RETURN events;
   END IF;
 
-  SELECT w.refused, now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
-  INTO refused, limit_at
+  SELECT w.refused,
+    now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms',
+    EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = policy.consumer AND o.since IS NOT NULL)
+  INTO refused, limit_at, has_waits
   FROM "postbox".queue_worker w
   WHERE w.consumer = policy.consumer AND w.id = worker;
 
@@ -7625,6 +7702,15 @@ BEGIN
           is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> ''
             OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
           EXIT WHEN is_passed;
+
+          IF has_waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
+            IF "postbox".queue_park(event) THEN
+              parks := parks + 1;
+              is_last := parks >= 500;
+              EXIT filling WHEN is_last;
+              CONTINUE filling;
+            END IF;
+          END IF;
 
           -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
           is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
@@ -7722,6 +7808,11 @@ BEGIN
   END LOOP;
   CLOSE due;
 
+  -- Lanes of other types may be due behind the parked ones.
+  IF parks >= 500 THEN
+    PERFORM pg_notify('postbox_queue', policy.consumer);
+  END IF;
+
   UPDATE "postbox".queue_lane l
   SET due_at = NULL
   WHERE l.ctid = ANY (leased);
@@ -7760,18 +7851,23 @@ DECLARE
   ended    tid[];
   heads    record;
   leased   text[];
+  allowed  record;
 BEGIN
   IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
     RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.event_types::jsonb AS types,
+  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.rate, w.event_types::jsonb AS types,
     w.refused IS NOT NULL OR EXISTS (
       SELECT
       FROM "postbox".queue_unhandled u
       WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
-    ) AS has_unhandled
+    ) OR EXISTS (
+      SELECT
+      FROM "postbox".queue_outage o
+      WHERE o.consumer = consumer AND o.since IS NOT NULL
+    ) AS needs_care
   INTO stored
   FROM "postbox".queue_consumer c
   LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
@@ -7788,6 +7884,7 @@ BEGIN
 
   policy := stored.policy;
   policy.refuses_commit := policy.refuses_commit OR is_strict;
+  policy.rate := coalesce(stored.rate, policy.rate);
   lease_ms := policy.lease_ms;
   seen_at := stored.seen_at;
   is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
@@ -7795,7 +7892,7 @@ BEGIN
   -- A new consumer may have got events that must return first.
   IF policy.is_new OR policy.may_replace IS NOT NULL THEN
     policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
-    stored.has_unhandled := true;
+    stored.needs_care := true;
   END IF;
 
   -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
@@ -7815,10 +7912,31 @@ BEGIN
     PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
     due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
     PERFORM "postbox".queue_drop_kept(consumer);
+
+    IF seen_at IS NULL THEN
+      policy.rate := ("postbox".queue_policy(consumer, worker)).rate;
+    END IF;
   END IF;
 
-  IF max > 0 AND NOT policy.is_paused THEN
-    IF batch = 1 AND NOT stored.has_unhandled AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF policy.rate IS NOT NULL AND max > 0 AND NOT policy.is_paused THEN
+    allowed := "postbox".queue_allowance(consumer, policy.rate);
+    max := least(max, allowed.events, concurrency - (SELECT count(*) FROM json_object_keys(held::json)));
+
+    leased := CASE
+      WHEN max > 0 THEN
+        "postbox".queue_lease_due(policy, worker, concurrency, held, max, least(batch, allowed.events / max), due_from)
+      ELSE '{}'
+    END;
+    PERFORM "postbox".queue_spend(consumer, policy.rate, cardinality(leased));
+
+    IF cardinality(leased) = allowed.events THEN
+      wait_ms := allowed.wait_ms;
+    ELSIF max > 0 AND leased = '{}' THEN
+      wait_ms := "postbox".queue_wait(consumer, held, due_from);
+    END IF;
+  ELSIF max > 0 AND NOT policy.is_paused THEN
+    IF batch = 1 AND NOT stored.needs_care AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
       heads := "postbox".queue_lease_heads(
         policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
       leased := heads.events;
@@ -7971,7 +8089,7 @@ AS $body$
 DECLARE
   policy  record;
   this    record;                                -- the current lane
-  event   record;
+  event   "postbox".queue;
   room    integer := max;                        -- how many more events fit into the batch
   bytes   bigint := 0;
   runs    integer := 0;                          -- the number of lanes in the batch
@@ -7981,7 +8099,9 @@ DECLARE
   types   jsonb;                                 -- see queue_types_of()
   late    text[];                                -- see queue_returning()
   passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over
+  passes  integer := 500;                        -- how many more of those this call may pass over, or park
+  taken   integer := 0;
+  waits   boolean;                               -- see outages.sql
 
   -- A FOR loop would read ahead, and lock lanes that it does not need.
   due CURSOR FOR
@@ -8000,7 +8120,7 @@ BEGIN
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c.lease_ms, c.is_paused, c.event_types, c.is_new, c.may_replace INTO policy
+  SELECT c.lease_ms, c.is_paused, c.event_types, c.is_new, c.may_replace, c.rate INTO policy
   FROM "postbox".queue_consumer c
   WHERE c.consumer = consumer;
   IF NOT FOUND THEN
@@ -8030,13 +8150,21 @@ BEGIN
   IF policy.event_types IS NOT NULL THEN
     types := "postbox".queue_types_of(consumer, NULL);
   END IF;
-  late := ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL));
+
+  SELECT ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL)),
+    EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = consumer AND o.since IS NOT NULL)
+  INTO late, waits;
 
   IF late <> '{}' THEN
     PERFORM "postbox".queue_return(consumer, late, max);
   END IF;
 
+  IF policy.rate IS NOT NULL THEN
+    room := least(room, ("postbox".queue_allowance(consumer, policy.rate)).events);
+  END IF;
+
   OPEN due;
+  <<filling>>
   WHILE room > 0 AND passes > 0 LOOP
     FETCH due INTO this;
     EXIT WHEN NOT FOUND;
@@ -8059,6 +8187,13 @@ BEGIN
       IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
         passed := event.id;
         EXIT;
+      END IF;
+
+      IF waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
+        IF "postbox".queue_park(event) THEN
+          passes := passes - 1;
+          CONTINUE filling;
+        END IF;
       END IF;
 
       -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
@@ -8088,6 +8223,7 @@ BEGIN
       received_at := event.received_at;
       RETURN NEXT;
 
+      taken := taken + 1;
       room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
       EXIT WHEN room = 0;
     END LOOP;
@@ -8110,6 +8246,10 @@ BEGIN
     END IF;
   END LOOP;
   CLOSE due;
+
+  IF policy.rate IS NOT NULL THEN
+    PERFORM "postbox".queue_spend(consumer, policy.rate, taken);
+  END IF;
 
   IF runs > 0 THEN
     INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
@@ -8253,6 +8393,258 @@ BEGIN
     RETURN NEXT;
   END LOOP;
 END $body$;
+CREATE FUNCTION "postbox".queue_interval_us(rate text)
+RETURNS double precision
+LANGUAGE sql IMMUTABLE
+AS $body$
+  SELECT CASE right($1, 1) WHEN 's' THEN 1e6 WHEN 'm' THEN 60e6 ELSE 3600e6 END::float8 / split_part($1, '/', 1)::integer
+$body$;
+CREATE FUNCTION "postbox".queue_allowance(consumer text, rate text, OUT events integer, OUT wait_ms integer)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  interval_us double precision := "postbox".queue_interval_us(rate);
+  unused_us   double precision;
+BEGIN
+  SELECT date_part('epoch', clock_timestamp()) * 1e6 - c.paced_us INTO unused_us
+  FROM "postbox".queue_counter c
+  WHERE c.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    IF EXISTS (SELECT FROM "postbox".queue_counter c WHERE c.consumer = consumer) THEN
+      events := 0;
+      wait_ms := 10;
+      RETURN;
+    END IF;
+
+    PERFORM "postbox".queue_lock_counter(consumer);
+
+    SELECT date_part('epoch', clock_timestamp()) * 1e6 - c.paced_us INTO unused_us
+    FROM "postbox".queue_counter c
+    WHERE c.consumer = consumer;
+  END IF;
+
+  -- The time is in the future only if the server's clock was set back.
+  unused_us := least(abs(unused_us), interval_us + 150000);
+
+  events := floor(unused_us / interval_us);
+  wait_ms := least(greatest(ceil(((events + 1) * interval_us - unused_us) / 1000), 10), 1000);
+END $body$;
+CREATE FUNCTION "postbox".queue_spend(consumer text, rate text, events integer)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  interval_us double precision := "postbox".queue_interval_us(rate);
+  now_us      double precision := date_part('epoch', clock_timestamp()) * 1e6;
+BEGIN
+  UPDATE "postbox".queue_counter c
+  SET paced_us = floor(now_us - least(abs(now_us - c.paced_us), interval_us + 150000) + events * interval_us)
+  WHERE c.consumer = consumer AND events > 0;
+END $body$;
+CREATE FUNCTION "postbox".queue_parked_at(event_type text)
+RETURNS timestamptz
+LANGUAGE sql STABLE
+AS $body$
+  SELECT timestamptz '8000-01-01 UTC' + (hashtextextended($1, 0) & 131071) * interval '48 hours'
+$body$;
+CREATE FUNCTION "postbox".queue_note_failure(consumer text, lane uuid, id bigint)
+RETURNS void
+LANGUAGE sql
+AS $body$
+  INSERT INTO "postbox".queue_outage AS o (consumer, event_type, lanes, lane, id)
+  SELECT $1, left(e.event_type, 255), ARRAY[$2], $2, $3
+  FROM "postbox".queue e
+  WHERE e.consumer = $1 AND e.lane = $2 AND e.id = $3
+  ON CONFLICT ON CONSTRAINT queue_outage_pkey DO UPDATE
+  SET lanes = CASE WHEN o.since IS NULL THEN array_remove(o.lanes, $2) || $2 ELSE o.lanes END,
+    since = coalesce(o.since, CASE WHEN cardinality(array_remove(o.lanes, $2)) >= 15 THEN now() END),
+    lane = $2,
+    id = $3,
+    failed_at = now(),
+    probe = nullif(o.probe, $2)
+$body$;
+CREATE FUNCTION "postbox".queue_note_success(consumer text, event_types text[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  has_waited boolean;
+BEGIN
+  SELECT bool_or(o.since IS NOT NULL) INTO has_waited
+  FROM "postbox".queue_outage o
+  WHERE o.consumer = consumer AND o.event_type = ANY (event_types);
+
+  IF has_waited IS NULL THEN
+    RETURN;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  DELETE FROM "postbox".queue_outage o
+  WHERE o.consumer = consumer AND o.event_type = ANY (event_types);
+
+  IF has_waited THEN
+    PERFORM "postbox".queue_review_outages(consumer);
+    PERFORM pg_notify('postbox_queue', consumer);
+  END IF;
+END $body$;
+CREATE FUNCTION "postbox".queue_park(event "postbox".queue)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  parked_at timestamptz;
+BEGIN
+  -- A day has room for a wait of 1,000 days.
+  SELECT "postbox".queue_parked_at(o.event_type) + greatest(clock_timestamp() - o.since, '0') / 1000 INTO parked_at
+  FROM "postbox".queue_outage o
+  WHERE o.consumer = event.consumer AND o.event_type = left(event.event_type, 255)
+    AND o.since IS NOT NULL
+    AND o.probe IS DISTINCT FROM event.lane;
+
+  IF NOT FOUND THEN
+    RETURN false;
+  END IF;
+
+  UPDATE "postbox".queue_lane l
+  SET due_at = parked_at + CASE WHEN event.retry_at IS NULL THEN interval '0' ELSE interval '24 hours' END
+  WHERE l.consumer = event.consumer AND l.lane = event.lane;
+
+  RETURN true;
+END $body$;
+CREATE FUNCTION "postbox".queue_probe(outage "postbox".queue_outage)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  unfailed_at timestamptz := "postbox".queue_parked_at(outage.event_type);
+  failed_at   timestamptz := unfailed_at + interval '24 hours';
+  pause       interval := least(greatest((now() - outage.since) / 10, '3 s'), '1 minute');
+  chosen      uuid;
+  is_retry    boolean := false;
+BEGIN
+  IF outage.probed_at > now() - interval '800 ms' OR (
+    SELECT coalesce(l.due_at, now()) <= now()
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = outage.consumer AND l.lane = outage.probe
+  ) THEN
+    RETURN;
+  END IF;
+
+  IF coalesce(outage.retried_at, outage.since) <= now() - pause THEN
+    SELECT l.lane INTO chosen
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = outage.consumer AND l.due_at >= failed_at AND l.due_at < failed_at + interval '24 hours'
+    ORDER BY l.due_at
+    LIMIT 1
+    FOR UPDATE SKIP LOCKED;
+
+    is_retry := FOUND;
+  END IF;
+
+  IF is_retry THEN
+    NULL;
+  ELSIF random() < 0.5 THEN
+    SELECT l.lane INTO chosen
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = outage.consumer AND l.due_at >= unfailed_at AND l.due_at < failed_at
+    ORDER BY l.due_at
+    LIMIT 1
+    FOR UPDATE SKIP LOCKED;
+  ELSE
+    SELECT l.lane INTO chosen
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = outage.consumer AND l.due_at >= unfailed_at AND l.due_at < failed_at
+    ORDER BY l.due_at DESC
+    LIMIT 1
+    FOR UPDATE SKIP LOCKED;
+  END IF;
+
+  IF chosen IS NULL THEN
+    RETURN;
+  END IF;
+
+  UPDATE "postbox".queue_lane l
+  SET due_at = now()
+  WHERE l.consumer = outage.consumer AND l.lane = chosen;
+
+  UPDATE "postbox".queue_outage o
+  SET probe = chosen, probed_at = now(), retried_at = CASE WHEN is_retry THEN now() ELSE o.retried_at END
+  WHERE o.consumer = outage.consumer AND o.event_type = outage.event_type;
+END $body$;
+CREATE FUNCTION "postbox".queue_review_outages(consumer text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_day constant timestamptz := '8000-01-01 UTC';
+  days_at   timestamptz := first_day;            -- the start of one type's two days
+  due_at    timestamptz;
+  outage    "postbox".queue_outage;
+  is_owed   boolean := false;
+BEGIN
+  PERFORM
+  FROM "postbox".queue_counter c
+  WHERE c.consumer = consumer
+    AND EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = consumer)
+  FOR UPDATE SKIP LOCKED;
+
+  IF FOUND THEN
+    DELETE FROM "postbox".queue_outage o
+    WHERE o.consumer = consumer AND o.failed_at < now() - interval '10 minutes';
+
+    FOR outage IN
+      SELECT o.*
+      FROM "postbox".queue_outage o
+      WHERE o.consumer = consumer AND o.since IS NOT NULL
+    LOOP
+      PERFORM "postbox".queue_probe(outage);
+    END LOOP;
+  END IF;
+
+  LOOP
+    SELECT l.due_at INTO due_at
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at >= days_at AND l.due_at < '8999-01-01'
+    ORDER BY l.due_at
+    LIMIT 1;
+    EXIT WHEN NOT FOUND;
+
+    days_at := date_bin('48 hours', due_at, first_day);
+
+    PERFORM
+    FROM "postbox".queue_outage o
+    WHERE o.consumer = consumer AND o.since IS NOT NULL AND "postbox".queue_parked_at(o.event_type) = days_at;
+
+    is_owed := is_owed OR NOT FOUND OR due_at < days_at + interval '24 hours';
+
+    IF NOT FOUND THEN
+      UPDATE "postbox".queue_lane
+      SET due_at = now()
+      WHERE ctid = ANY (ARRAY(
+        SELECT l.ctid
+        FROM "postbox".queue_lane l
+        WHERE l.consumer = consumer AND l.due_at >= days_at AND l.due_at < days_at + interval '48 hours'
+        ORDER BY l.due_at
+        LIMIT 5000
+        FOR UPDATE SKIP LOCKED));
+    END IF;
+
+    days_at := days_at + interval '48 hours';
+  END LOOP;
+
+  RETURN is_owed;
+END $body$;
 CREATE FUNCTION "postbox".queue_wake(consumer text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -8264,6 +8656,7 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   rests_at timestamptz;
+  is_owed  boolean := "postbox".queue_review_outages(consumer);
 BEGIN
   FOR rests_at IN
     SELECT r.rests_at
@@ -8282,7 +8675,7 @@ BEGIN
       FOR UPDATE SKIP LOCKED));
   END LOOP;
 
-  RETURN FOUND;
+  RETURN FOUND OR is_owed;
 END $body$;
 CREATE FUNCTION "postbox".queue_postpone(lease uuid, event text, seconds double precision)
 RETURNS boolean
@@ -8442,6 +8835,7 @@ DECLARE
   due_from timestamptz;
   now_us   bigint := extract(epoch FROM now()) * 1000000;
   timeout  integer;
+  rate     text;
 BEGIN
   SELECT l.due_at INTO due_from
   FROM "postbox".queue_lane l
@@ -8457,12 +8851,12 @@ BEGIN
     due_from := 'infinity';
   END IF;
 
-  SELECT d.options::jsonb -> 'timeout_ms' INTO timeout
+  SELECT d.options::jsonb -> 'timeout_ms', d.options::jsonb ->> 'rate' INTO timeout, rate
   FROM "postbox".queue_declaration d
   WHERE d.consumer = consumer AND d.declarer = worker;
 
-  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from, timeout_ms)
-  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from, timeout)
+  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from, timeout_ms, rate)
+  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from, timeout, rate)
   ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
   SET concurrency = excluded.concurrency, held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
 
@@ -8719,6 +9113,20 @@ BEGIN
     RETURN NEXT;
   END IF;
 
+  FOR subject IN
+    SELECT o.event_type
+    FROM "postbox".queue_outage o
+    WHERE o.consumer = consumer AND o.since IS NOT NULL
+    LIMIT 100
+  LOOP
+    code := 'outage';
+    text := format(
+      'the events of the type %s keep failing in consumer %s, so they wait until one of them succeeds; hint: '
+        || '`postbox status` shows the error',
+      "postbox".queue_quote(subject), name);
+    RETURN NEXT;
+  END LOOP;
+
   FOR subject IN SELECT DISTINCT f.worker FROM "postbox".queue_frozen(consumer, '15 s') f LOOP
     code := 'frozen';
     text := format(
@@ -8839,7 +9247,14 @@ BEGIN
     RETURN;
   END IF;
 
-  IF own.renamed_to IS NOT NULL THEN
+  IF own.renamed_to = consumer THEN
+    code := 'moved';
+    subject := '';
+    text := format(
+      'consumer %s was moved to another database, so this worker gets no events; hint: run the worker on that database', name);
+    RETURN NEXT;
+    RETURN;
+  ELSIF own.renamed_to IS NOT NULL THEN
     code := 'old_name';
     subject := own.renamed_to;
     text := format(
@@ -8955,7 +9370,8 @@ WHERE r.consumer = c.consumer;
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::"postbox".queue)::text;
-  tables  text := concat(pg_typeof(NULL::"postbox".queue_type), ', ', pg_typeof(NULL::"postbox".queue_future));
+  tables  text := concat_ws(', ',
+    pg_typeof(NULL::"postbox".queue_type), pg_typeof(NULL::"postbox".queue_future), pg_typeof(NULL::"postbox".queue_outage));
   granted record;
 BEGIN
   FOR granted IN
@@ -8974,7 +9390,8 @@ BEGIN
       'declare_worker', 'queue_wants', 'queue_is_new_type', 'queue_note_kept', 'queue_drop_kept', 'queue_inherit',
       'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
       'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
-      'queue_resting', 'queue_wake', 'queue_postpone')
+      'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
+      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages')
     JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
     CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
     WHERE c.oid = queue AND added.proacl IS NOT NULL
@@ -8984,7 +9401,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, 'a9cd5b3c7c6110c1', 7);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, '43affae62ab9708f', 7);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

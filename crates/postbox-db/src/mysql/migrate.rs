@@ -115,8 +115,9 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
                     replacement::copy_procedure_grants(conn, database, "dispatch_leases", procedure).await;
                 }
                 replacement::copy_procedure_grants(conn, database, "queue_promote_some", "queue_admit").await;
-                replacement::copy_table_grants(conn, database, "queue", "queue_type").await;
-                replacement::copy_table_grants(conn, database, "queue", "queue_future").await;
+                for table in ["queue_type", "queue_future", "queue_outage"] {
+                    replacement::copy_table_grants(conn, database, "queue", table).await;
+                }
             }
             if let Some(locked) = locked {
                 let _ = locked.disconnect().await;

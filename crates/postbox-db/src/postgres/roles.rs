@@ -170,11 +170,12 @@ fn part_grants_sql(schema: &str, part: &str, service: &str) -> String {
                {schema}.queue_lease, {schema}.queue_operation, {schema}.queue_position, \
                {schema}.queue_receiver TO {service};\n\
              GRANT SELECT, DELETE ON {schema}.inbox_dead TO {service}; -- for postbox events erase\n\
+             GRANT SELECT, INSERT ON {schema}.inbox_position TO {service}; -- for postbox consumers move\n\
              GRANT SELECT ON SEQUENCE {schema}.queue_operation_id_seq TO {service};\n\
              GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.queue_counter, {schema}.queue_worker, \
                {schema}.queue_topic,\n  \
                {schema}.queue_declaration, {schema}.queue_ignored, {schema}.queue_unhandled,\n  \
-               {schema}.queue_type, {schema}.queue_future TO {service};\n"
+               {schema}.queue_type, {schema}.queue_future, {schema}.queue_outage TO {service};\n"
         ),
         "requests" => format!("GRANT SELECT, INSERT, UPDATE (response) ON {schema}.request TO {service};\n"),
         _ => format!(

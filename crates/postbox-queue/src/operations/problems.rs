@@ -4,13 +4,15 @@
 
 use super::status::ConsumerStatus;
 use crate::receive::advice::{self, flags, shell_quote};
-use crate::workers::Running;
+use crate::workers::{Outage, Running};
 use postbox_db::internal::admin::{COPY_HINT, Finding};
 use postbox_sinks::units::show_duration;
 use std::time::Duration;
 
 /// Keeps a hint short. The next one names the remaining types.
 const HINTED_TYPES_MAX: usize = 20;
+/// Keeps a handler's error to about two lines.
+const ERROR_CHARS_MAX: usize = 200;
 
 pub struct WorkerProblem {
     /// Stable, for programs.
@@ -46,7 +48,10 @@ impl ConsumerStatus {
             code: "no_worker",
             stops_all: true,
             message: "Events are due, but no worker is alive".into(),
-            hint: "start a worker".into(),
+            hint:
+                "start a worker; if workers are running, read their log, because they cannot send heartbeats while the \
+                   database's disk is full"
+                    .into(),
         });
         let slow = self.slow_handler().map(|Running { event_id, duration, .. }| WorkerProblem {
             code: "slow_handler",
@@ -77,7 +82,29 @@ impl ConsumerStatus {
             ),
         });
 
-        [copy, waits, absent, slow, unhandled, aside].into_iter().flatten()
+        let outages = Vec::from_iter(self.work.iter().flat_map(|work| &work.outages).map(|it| self.outage_problem(it)));
+
+        [copy, waits, absent, slow, unhandled, aside].into_iter().flatten().chain(outages)
+    }
+
+    fn outage_problem(&self, Outage { event_type, duration, error }: &Outage) -> WorkerProblem {
+        let duration = show_duration(Duration::from_secs(duration.as_secs()));
+        let first_line = error.as_deref().and_then(|error| error.lines().next());
+        let cause = first_line.map(|line| format!(": {}", String::from_iter(line.chars().take(ERROR_CHARS_MAX))));
+
+        WorkerProblem {
+            code: "outage",
+            stops_all: false,
+            message: format!(
+                "Events of the type {event_type} have waited for {duration}, because its handler keeps failing{}",
+                cause.unwrap_or_default()
+            ),
+            hint: format!(
+                "fix the cause; one event at a time is tried, and all continue when it succeeds; `postbox events list \
+                 --consumer {} --state retry` shows the failures",
+                shell_quote(&self.consumer)
+            ),
+        }
     }
 
     /// For `postbox check`. Only a stalled receiver fails the check. Problems of events and workers are warnings.

@@ -71,6 +71,16 @@ impl StoredConsumer {
         self.renamed_to.is_none() && subscription.unwrap_or_else(|| self.declares_stream(stream))
     }
 
+    /// Whether it lives in another database now. Only its name stays here.
+    pub fn is_moved(&self) -> bool {
+        self.renamed_to.as_ref() == Some(&self.name)
+    }
+
+    /// The type of the broker from which a receiver fills its queue, according to its last file.
+    pub fn broker(&self) -> Option<&str> {
+        self.file()?.broker.as_deref()
+    }
+
     /// Whether an earlier release has stored it, and nobody has declared it since.
     pub fn is_inherited(&self) -> bool {
         self.revision == 0

@@ -113,14 +113,22 @@ impl Options {
 }
 
 /// The columns of `queue_consumer` that a declaration can set, with the defaults that return once none does.
-pub(super) fn policy_columns() -> [(&'static str, Value); 5] {
+pub(super) fn policy_columns() -> [(&'static str, Value); 6] {
     [
         ("attempts_max", json!(ATTEMPTS_MAX_DEFAULT)),
         ("backoff_ms", json!(1_000)),
         ("backoff_max_ms", json!(300_000)),
         ("lease_ms", json!(5_000)),
         ("dead_blocks", json!(true)),
+        ("rate", Value::Null),
     ]
+}
+
+/// Whether the text has the form of a rate, which the routine `queue_check_option` also requires.
+pub(crate) fn is_rate(text: &str) -> bool {
+    let Some((events, "s" | "m" | "h")) = text.split_once('/') else { return false };
+
+    events.parse::<u32>().is_ok_and(|number| (1..=1_000_000).contains(&number) && number.to_string() == events)
 }
 
 /// Times are in microseconds since the Unix epoch, by the server's clock.

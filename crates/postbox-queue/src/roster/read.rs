@@ -1,7 +1,7 @@
 //! Reads the roster.
 
 use super::consumer::StoredConsumer;
-use super::declaration::{Declaration, DeclarerKind, Options, RESTART_US, policy_columns};
+use super::declaration::{Declaration, DeclarerKind, Options, RESTART_US, is_rate, policy_columns};
 use super::heartbeats::SILENCE_MAX;
 use super::heartbeats::{HEARTBEAT_AGE_MAX, Unlisted};
 use super::list::Roster;
@@ -11,7 +11,7 @@ use crate::database::queue::Queue;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 
 const ACTION: &str = "list the consumers";
 
@@ -123,6 +123,7 @@ impl Queue {
             ("backoff_max_ms", "c.backoff_max_ms".into()),
             ("lease_ms", "c.lease_ms".into()),
             ("dead_blocks", dialect.flag("c.dead_blocks")),
+            ("rate", "c.rate".into()),
         ])
     }
 
@@ -154,10 +155,10 @@ fn consumer(row: &Row, columns: &Columns, now: i64) -> Result<StoredConsumer, So
 
     let mut policy = Map::new();
     for (column, default) in policy_columns() {
-        let value = if default.is_boolean() {
-            json!(row.flag(columns.at(column))?)
-        } else {
-            json!(row.int(columns.at(column))?)
+        let value = match default {
+            Value::Bool(_) => json!(row.flag(columns.at(column))?),
+            Value::Number(_) => json!(row.int(columns.at(column))?),
+            _ => json!(row.optional_string(columns.at(column))),
         };
         policy.insert(column.into(), value);
     }
@@ -171,7 +172,8 @@ fn consumer(row: &Row, columns: &Columns, now: i64) -> Result<StoredConsumer, So
         listed_types: listed_types.map_err(|_| unreadable(row))?,
         is_subscribed: row.optional_int(columns.at("is_subscribed"))?.map(|flag| flag == 1),
         has_live_worker: alive_until(row.micros(columns.at("seen_at"))?) > now,
-        has_live_receiver: row.optional_int(columns.at("expires_at"))? > Some(now),
+        // A move holds the lease without an end.
+        has_live_receiver: row.optional_int(columns.at("expires_at"))?.is_some_and(|at| at > now && at < i64::MAX),
         has_filtering_workers: row.flag(columns.at("has_filtering_workers"))?,
         policy,
         declarations: Vec::new(),
@@ -188,7 +190,10 @@ fn declaration(row: &Row, columns: &Columns, now: i64) -> Result<Declaration, So
     let mut options: Options = options.map_err(|_| unreadable(row))?;
 
     // The policy's values go into statements. The options also hold the ids of the process and, on MySQL, of the worker.
-    options.policy.retain(|_, value| value.is_u64() || value.is_boolean());
+    options.policy.retain(|key, value| match &**key {
+        "rate" => value.is_null() || value.as_str().is_some_and(is_rate),
+        _ => value.is_u64() || value.is_boolean(),
+    });
 
     Ok(Declaration {
         declarer: row.text(columns.at("declarer")).parse().map_err(|_| unreadable(row))?,

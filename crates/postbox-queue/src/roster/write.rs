@@ -10,7 +10,7 @@ use crate::database::queue::Queue;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, join};
 use postbox_engine::SourceError;
-use serde_json::json;
+use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
 use std::time::Duration;
@@ -207,13 +207,18 @@ impl Queue {
         )
     }
 
+    /// A value of the policy. A JSON number, boolean or null is also valid SQL.
+    pub(crate) fn value_sql(&self, value: &Value) -> String {
+        value.as_str().map_or(value.to_string(), |text| self.dialect.literal(text))
+    }
+
     fn review_sql(&self, stored: &StoredConsumer, reviewed: &StoredConsumer, own_row: &str) -> Vec<String> {
         let schema = &self.schema;
         let listed = reviewed.listed_types.as_ref().map(|types| json!(types).to_string());
 
-        // A JSON number, boolean or null is also valid SQL.
         let changed = reviewed.policy.iter().filter(|(column, value)| stored.policy.get(*column) != Some(value));
-        let mut assignments = String::from_iter(changed.map(|(column, value)| format!(", {column} = {value}")));
+        let mut assignments =
+            String::from_iter(changed.map(|(column, value)| format!(", {column} = {}", self.value_sql(value))));
         if reviewed.is_subscribed != stored.is_subscribed {
             assignments += &format!(", is_subscribed = {}", json!(reviewed.is_subscribed));
         }

@@ -27,13 +27,15 @@ impl Settings {
     }
 
     pub(crate) fn outbox(&self, stream: &str, route: Route) -> Result<Outbox, SourceError> {
-        let queue = self.database_of(&self.stream[stream]).open_queue()?;
+        let database = self.database_of(&self.stream[stream]);
+        let queue = database.open_queue()?;
+        let archive = database.section.archive.clone();
 
         let settings = self.clone();
         let name = stream.to_owned();
         let open_admin = Arc::new(move || settings.database_of(&settings.stream[&name]).open_admin());
 
-        Ok(Outbox { stream: Arc::new(self.stream_options(stream)), route, queue, open_admin })
+        Ok(Outbox { stream: Arc::new(self.stream_options(stream)), route, queue, open_admin, archive })
     }
 
     /// The queues in one database. They declare those of its configured consumers that `declares` selects.

@@ -90,6 +90,7 @@ fn configure<DB: QueueDatabase>(
             ("statement_timeout_s", Some(limit)) => consumer.statement_timeout(limit),
             ("warn_after_s", Some(limit)) => consumer.warn_after(limit),
             ("shutdown_timeout_s", Some(limit)) => consumer.shutdown_timeout(limit),
+            ("rate", _) => consumer.rate(text(value)),
             ("without_transaction", _) if *value == true => consumer.without_transaction("call", script::call),
             _ => consumer,
         };

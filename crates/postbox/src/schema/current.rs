@@ -25,7 +25,7 @@ pub const POSTGRES: &[Files] = &[
         "queue",
         files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "leasing", "dispatch",
             "consumers", "declare", "report", "failures", "operations", "copies", "lists", "new_types",
-            "unhandled", "resting", "frozen", "new_consumers", "warnings", "mistakes", "removed", "comments"),
+            "unhandled", "resting", "outages", "rate", "frozen", "new_consumers", "warnings", "mistakes", "removed", "comments"),
     ),
 ];
 
@@ -36,7 +36,7 @@ pub const MYSQL: &[Files] = &[
     (
         "queue",
         files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "report", "failures", "operations", "lists", "new_types", "unhandled", "resting",
+            "declare", "report", "failures", "operations", "lists", "new_types", "unhandled", "resting", "outages", "rate",
             "frozen", "new_consumers", "warnings", "mistakes", "removed"),
     ),
 ];

@@ -138,6 +138,13 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
         self
     }
 
+    /// Sets the most events that all workers of the consumer start together, such as `14/s`, `3000/m` or `500/h`. A retry
+    /// counts like any other call. The worker fails at its start if the text has another form.
+    pub fn rate(mut self, rate: &str) -> Self {
+        self.settings.declaration.set("rate", rate);
+        self
+    }
+
     /// Sets the schema on PostgreSQL, or the database on MySQL. The default is `postbox`. Pass the name unquoted.
     ///
     /// On MySQL, a worker without this setting refuses an outbox that belongs to another database than its pool's.

@@ -5,6 +5,7 @@ use crate::support::harness::until;
 use postbox::worker::{Consumer, HandlerError, QueueDatabase, QueuedEvent};
 use sqlx::{AssertSqlSafe, Pool, Transaction, raw_sql};
 use std::fs::File;
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use tokio::sync::oneshot;
 use uuid::Uuid;
@@ -22,7 +23,11 @@ pub(super) struct Program {
     pub(super) policy: Policy,
     /// The workers of one program have the same id. A clone stands for the same program.
     pub(super) process: Uuid,
+    /// A service that each handler calls first.
+    pub(super) service: Option<Service>,
 }
+
+pub(super) type Service = Arc<dyn Fn(&QueuedEvent) -> Result<(), HandlerError> + Send + Sync>;
 
 /// The parts of the retry policy that a program sets.
 #[derive(Clone, Copy, Default)]
@@ -63,6 +68,7 @@ impl Program {
             version_max: 1,
             policy: Policy::default(),
             process: Uuid::now_v7(),
+            service: None,
         }
     }
 
@@ -120,6 +126,10 @@ impl Program {
                         program.handlers.as_ref().is_some_and(|types| !types.contains(&&*event.event_type));
                     if lacks_type || event.schema_version > program.version_max {
                         return Err(HandlerError::unhandled(event));
+                    }
+
+                    if let Some(service) = &program.service {
+                        service(event)?;
                     }
 
                     let add_effect = format!(

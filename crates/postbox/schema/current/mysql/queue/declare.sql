@@ -22,9 +22,9 @@ BEGIN
     WHEN 'timeout_ms' THEN 2000000000
   END;
 
-  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'worker', 'process', 'event_types', 'topics') THEN
+  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'worker', 'process', 'event_types', 'topics') THEN
     SET problem = concat('unknown option ', left(name, 18),
-      '; hint: use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
+      '; hint: use event_types, topics, rate, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
     SET problem = left(problem, 128);
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
   END IF;
@@ -37,6 +37,9 @@ BEGIN
   ELSEIF exact = 'dead_blocks' THEN
     SET problem = 'true or false',
       is_valid = value IN ('true', 'false');
+  ELSEIF exact = 'rate' THEN
+    SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
+      is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
   ELSEIF exact IN ('worker', 'process') THEN
     SET problem = 'a UUID',
       is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
@@ -55,6 +58,10 @@ BEGIN
         AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
         AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
     END WHILE;
+
+    IF exact <> 'topics' AND label REGEXP '[*]|[#]$|(^|[.])>$' THEN
+      SET problem = 'full names, and no patterns';
+    END IF;
   END IF;
 
   IF is_valid IS NOT TRUE THEN
@@ -101,8 +108,9 @@ END;;
 --
 --   event_types, topics   an array of names, or null for all
 --   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
+--   rate                  such as `14/s`, or null for none; see rate.sql
 --   worker                the caller's id in dispatch_leases(); the worker then gets only these types, and its retry
---                         policy applies only to its own leases
+--                         policy and its rate apply only to its own leases
 --   process               a random id, which all workers of one process share
 --   timeout_ms            the time limit of the worker's handlers, or 0 for none; see frozen.sql
 --
@@ -155,6 +163,7 @@ declaring: BEGIN
     c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
     c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
     c.dead_blocks = coalesce(blocks, c.dead_blocks),
+    c.rate = IF(json_contains_path(given, 'one', '$.rate'), nullif(json_value(given, '$.rate'), 'null'), c.rate),
     c.may_replace = NULL
   WHERE c.consumer = who AND caller IS NULL;
 

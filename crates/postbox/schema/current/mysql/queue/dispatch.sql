@@ -21,14 +21,16 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE is_stale boolean;
   DECLARE timeout int;
+  DECLARE own_rate varbinary(16);
   DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
 
-  SELECT max(json_value(d.options, '$.timeout_ms') + 0) INTO timeout
+  SELECT max(json_value(d.options, '$.timeout_ms') + 0), max(nullif(json_value(d.options, '$.rate'), 'null'))
+  INTO timeout, own_rate
   FROM {schema}.queue_declaration d
   WHERE d.consumer = who AND d.declarer = caller;
 
-  INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at, timeout_ms)
-  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6), timeout)
+  INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at, timeout_ms, rate)
+  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6), timeout, own_rate)
   ON DUPLICATE KEY UPDATE concurrency = slots, held = holding, seen_at = utc_timestamp(6);
 
   SELECT count(*) INTO is_stale
@@ -54,6 +56,9 @@ END;;
 
 -- The types that a worker gets, and those of them whose events it is taking back. `caller` is null for take(). It needs
 -- the consumer's lock. `late` is null while a new consumer waits, and the caller must then lease nothing.
+--
+-- dispatch_leases() takes an empty `late` to mean that no further lane is coming. So the list has the empty name while a
+-- parked event is still owed an attempt; see outages.sql.
 CREATE PROCEDURE {schema}.queue_prepare_worker(
   who       varbinary(255),
   caller    binary(16),
@@ -62,7 +67,7 @@ CREATE PROCEDURE {schema}.queue_prepare_worker(
 )
 MODIFIES SQL DATA
 BEGIN
-  DECLARE has_list, has_unhandled, waits boolean;
+  DECLARE has_list, has_unhandled, has_parked, waits boolean;
   DECLARE present, known bigint;
   DECLARE started datetime(6);
   DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
@@ -71,8 +76,13 @@ BEGIN
 
   SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL,
     w.revision, w.event_types, w.started_at,
-    EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = who)
-  INTO has_list, present, waits, known, types, started, has_unhandled
+    EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = who),
+    EXISTS (
+      SELECT 1
+      FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
+      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
+    )
+  INTO has_list, present, waits, known, types, started, has_unhandled, has_parked
   FROM {schema}.queue_consumer c
   LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
   WHERE c.consumer = who;
@@ -103,6 +113,22 @@ BEGIN
     CALL {schema}.queue_returning(who, types, started, late);
   END IF;
 
+  -- A lane is owed nothing only if it is in the second day of a type that waits.
+  IF has_parked THEN
+    SELECT IF(count(*) > 0, json_array_append(late, '$', ''), late) INTO late
+    FROM (
+      SELECT 1
+      FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
+      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
+        AND timestampdiff(DAY, '8000-01-01', l.due_at) NOT IN (
+          SELECT (crc32(o.event_type) & 131071) * 2 + 1
+          FROM {schema}.queue_outage o
+          WHERE o.consumer = who AND o.since IS NOT NULL
+        )
+      LIMIT 1
+    ) owed;
+  END IF;
+
   IF waits THEN
     SET late = NULL;
   END IF;
@@ -127,7 +153,11 @@ BEGIN
   DECLARE taken, room, size int DEFAULT 0;
   DECLARE start, bytes bigint DEFAULT 0;
   DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
-  DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
+  DECLARE has_trial, trial, is_abandoned, is_refused, is_last, has_waits, is_parked boolean DEFAULT FALSE;
+  DECLARE own_rate varbinary(16);
+  DECLARE allowed, leased int DEFAULT 0;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
   DECLARE types, late, others, refusals longtext CHARACTER SET utf8mb4 DEFAULT '[]';
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
 
@@ -138,10 +168,25 @@ BEGIN
     CALL {schema}.queue_return(name, late, max);
   END IF;
 
-  SELECT count(*) > 0, (SELECT w.refused FROM {schema}.queue_worker w WHERE w.consumer = name AND w.id = taker)
-  INTO has_trial, refusals
-  FROM {schema}.queue_lease s
-  WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE;
+  SELECT w.refused, coalesce(w.rate, c.rate),
+    EXISTS (SELECT 1 FROM {schema}.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL),
+    EXISTS (
+      SELECT 1
+      FROM {schema}.queue_lease s
+      WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
+    )
+  INTO refusals, own_rate, has_waits, has_trial
+  FROM {schema}.queue_consumer c
+  LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = taker
+  WHERE c.consumer = name;
+
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF own_rate IS NOT NULL THEN
+    CALL {schema}.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+
+    SET max = least(max, slots, allowed);
+    SET batch = least(batch, allowed DIV greatest(max, 1));
+  END IF;
 
   WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
     SET lease_id = unhex(replace(uuid(), '-', '')),
@@ -166,9 +211,14 @@ BEGIN
       -- A trial needs a free slot, and the worker takes nothing else until it has one.
       SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
 
+      SET is_parked = FALSE;
       IF NOT is_last AND is_refused THEN
         CALL {schema}.queue_pass_over(name, this, start, NULL, others);
+      ELSEIF NOT is_last AND has_waits THEN
+        CALL {schema}.queue_park(name, this, start, is_parked);
+      END IF;
 
+      IF NOT is_last AND (is_refused OR is_parked) THEN
         -- As in queue_lease_lane().
         SET bytes = bytes + 32768;
         SET is_last = bytes >= 16777216;
@@ -185,9 +235,14 @@ BEGIN
       );
 
       SET taken = taken + 1,
+        leased = leased + size,
         has_trial = has_trial OR trial;
     END IF;
   END WHILE;
+
+  IF own_rate IS NOT NULL THEN
+    CALL {schema}.queue_spend(name, leased, from_us, interval_us);
+  END IF;
 
   -- A worker that ends when the queue is empty must not wait for its next heartbeat.
   IF taken = 0 THEN

@@ -66,7 +66,13 @@ checking: BEGIN
     LEAVE checking;
   END IF;
 
-  IF new_name IS NOT NULL THEN
+  IF CAST(new_name AS binary) = who THEN
+    SET message = concat(
+      'consumer ', name, ' was moved to another database, so this worker gets no events; hint: run the worker on that database'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'moved', 'subject', '', 'text', message));
+    LEAVE checking;
+  ELSEIF new_name IS NOT NULL THEN
     CALL {schema}.queue_quote(new_name, quoted);
 
     SET message = concat(

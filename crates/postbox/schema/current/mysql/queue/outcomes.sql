@@ -48,7 +48,7 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE this binary(16);
   DECLARE first_id, last_id bigint;
-  DECLARE was_refused, is_stale, has_aside boolean;
+  DECLARE was_refused, is_stale, has_aside, has_failed boolean;
 
   -- A new search for each lane would pass the index entries of all those that are already released.
   DECLARE leased CURSOR FOR
@@ -66,8 +66,9 @@ BEGIN
     END IF;
 
     SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR),
-      EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = name)
-    INTO was_refused, is_stale, has_aside
+      EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = name),
+      EXISTS (SELECT 1 FROM {schema}.queue_outage o WHERE o.consumer = name)
+    INTO was_refused, is_stale, has_aside, has_failed
     FROM {schema}.queue e FORCE INDEX (PRIMARY)
     LEFT JOIN {schema}.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
     WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
@@ -95,6 +96,16 @@ BEGIN
       FROM {schema}.queue e FORCE INDEX (PRIMARY)
       WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
       ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
+    END IF;
+
+    -- A success ends its type's wait; see outages.sql.
+    IF has_failed THEN
+      DELETE FROM {schema}.queue_outage
+      WHERE consumer = name AND event_type IN (
+        SELECT CAST(left(e.event_type, 255) AS binary)
+        FROM {schema}.queue e FORCE INDEX (PRIMARY)
+        WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+      );
     END IF;
 
     INSERT INTO {schema}.queue_applied (consumer, applied_at, event_id)
@@ -228,6 +239,11 @@ BEGIN
       WHERE consumer = name AND lane = this AND id = first_id;
 
       CALL {schema}.queue_count(name, 1, 0);
+    END IF;
+
+    -- A conflict with another transaction defers an event for at most 100 ms.
+    IF size = 1 AND (verdict = 'failed' OR verdict = 'deferred' AND due > utc_timestamp(6) + INTERVAL 100000 MICROSECOND) THEN
+      CALL {schema}.queue_note_failure(name, this, first_id);
     END IF;
 
     CALL {schema}.queue_advance(name, this);

@@ -32,7 +32,7 @@ CREATE TABLE {schema}.queue_consumer (
   ids_changed_us bigint,                            -- when recognition or id_field last changed
 
   is_subscribed  boolean,                           -- null if the consumer has never subscribed
-  renamed_to     varbinary(255),                    -- this row only keeps the old name from coming back
+  renamed_to     varbinary(255),                    -- keeps the old name from coming back; its own name after a move
 
   -- Rises when the declarations change, which makes the relays read them again. It is 0 if the consumer is older than
   -- this column, and nobody has declared it since.
@@ -40,7 +40,9 @@ CREATE TABLE {schema}.queue_consumer (
 
   -- Workers get no events while one of these is set; see new_consumers.sql.
   is_new         boolean        NOT NULL DEFAULT FALSE,  -- queue_admit() has not seen it yet
-  may_replace    varbinary(255)                          -- the older consumer of which it may be the new name
+  may_replace    varbinary(255),                         -- the older consumer of which it may be the new name
+
+  rate           varbinary(16)                           -- such as `14/s`; see rate.sql
 ) ENGINE = InnoDB;
 
 -- When the first event of each type arrived; see new_types.sql.
@@ -163,7 +165,7 @@ CREATE TABLE {schema}.queue (
   headers        longtext       NOT NULL,
   error          text,
   payload        longblob,
-  last_outcome   varbinary(9),                           -- `abandoned`, `unhandled`, `overtaken`, or null
+  last_outcome   varbinary(9),                           -- `abandoned`, `unhandled`, `overtaken`, `past`, or null
   is_in_pieces   boolean        NOT NULL DEFAULT FALSE,  -- the headers and the payload are in queue_piece
   conflicts      bigint         NOT NULL DEFAULT 0,      -- see fail_lease()
   digest         bigint,                                 -- as in the inbox, whose row can expire first
@@ -205,12 +207,28 @@ CREATE TABLE {schema}.queue_unhandled (
   PRIMARY KEY (consumer, event_type)
 ) ENGINE = InnoDB;
 
+-- One row for each type whose latest attempts have all failed; see outages.sql.
+CREATE TABLE {schema}.queue_outage (
+  consumer   varbinary(255)  NOT NULL,
+  event_type varbinary(1020) NOT NULL,  -- its first 255 characters
+  lanes      varbinary(256)  NOT NULL,  -- the lanes of those attempts, one after the other, until the type waits
+  lane       binary(16)      NOT NULL,  -- with `id`, the event that has failed last
+  id         bigint          NOT NULL,
+  failed_at  datetime(6)     NOT NULL,
+  since      datetime(6),               -- null until the type waits
+  probe      binary(16),                -- the only lane that may run meanwhile
+  probed_at  datetime(6),
+  retried_at datetime(6),               -- the last probe with an event that had failed before
+
+  PRIMARY KEY (consumer, event_type)
+) ENGINE = InnoDB;
+
 -- One row for each lane that has events. While it is leased, the lease covers the events from `head` to `last`.
 CREATE TABLE {schema}.queue_lane (
   consumer varbinary(255) NOT NULL,
   lane     binary(16)     NOT NULL,
   head     bigint         NOT NULL,  -- no event in the lane has a lower id
-  due_at   datetime(6),              -- null while leased, the year 9999 while blocked; see also resting.sql
+  due_at   datetime(6),              -- null while leased, the year 9999 while blocked; see resting.sql and outages.sql
   lease    binary(16),
   last     bigint,
 
@@ -253,6 +271,7 @@ CREATE TABLE {schema}.queue_worker (
   revision    bigint,                   -- the consumer's revision at that time
   timeout_ms  int,                      -- as it has declared; 0 if its handlers have no time limit
   refused     mediumtext,               -- the versions that it has no handler for; see resting.sql
+  rate        varbinary(16),            -- as it has declared
 
   PRIMARY KEY (consumer, id)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;
@@ -280,7 +299,8 @@ CREATE TABLE {schema}.queue_counter (
   consumer varbinary(255) NOT NULL PRIMARY KEY,
   failures bigint         NOT NULL DEFAULT 0,
   ignored  bigint         NOT NULL DEFAULT 0,  -- events whose type the consumer does not list
-  late_at  datetime(6)                         -- when an event last returned late
+  late_at  datetime(6),                        -- when an event last returned late
+  paced_us bigint         NOT NULL DEFAULT 0   -- see rate.sql
 ) ENGINE = InnoDB;
 
 -- The log of admin operations: retries, discards, pauses, seeks, and changes to the list of consumers.

@@ -102,6 +102,12 @@ CREATE PROCEDURE {schema}.queue_lease_run(
 MODIFIES SQL DATA
 leasing: BEGIN
   DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE has_waits, is_parked boolean;
+  DECLARE own_rate varbinary(16);
+  DECLARE size_before int DEFAULT size;
+  DECLARE allowed int;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
 
   CALL {schema}.queue_prepare_worker(name, NULL, types, late);
 
@@ -110,7 +116,32 @@ leasing: BEGIN
     LEAVE leasing;
   END IF;
 
+  SELECT c.rate, EXISTS (SELECT 1 FROM {schema}.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL)
+  INTO own_rate, has_waits
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = name;
+
+  IF has_waits THEN
+    CALL {schema}.queue_park(name, this, start, is_parked);
+  END IF;
+
+  -- As in queue_lease_lane().
+  IF is_parked THEN
+    SET bytes = bytes + 32768;
+    SET room = IF(bytes < 16777216, room, 0);
+    LEAVE leasing;
+  END IF;
+
+  IF own_rate IS NOT NULL THEN
+    CALL {schema}.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+    SET room = least(room, allowed);
+  END IF;
+
   CALL {schema}.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+
+  IF own_rate IS NOT NULL THEN
+    CALL {schema}.queue_spend(name, size - size_before, from_us, interval_us);
+  END IF;
 
   -- take() would choose this lane again.
   IF others <> '[]' THEN

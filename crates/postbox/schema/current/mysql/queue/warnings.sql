@@ -53,6 +53,26 @@ BEGIN
     SET list = json_merge_preserve(list, json_object('code', 'frozen', 'subject', worker, 'text', message));
   END IF;
 
+  SET exact = '';
+  outages: LOOP
+    SELECT min(o.event_type) INTO exact
+    FROM {schema}.queue_outage o
+    WHERE o.consumer = who AND o.event_type > exact AND o.since IS NOT NULL;
+
+    IF exact IS NULL THEN
+      LEAVE outages;
+    END IF;
+
+    SET type = exact;
+    CALL {schema}.queue_quote(type, quoted);
+
+    SET message = concat(
+      'the events of the type ', quoted, ' keep failing in consumer ', name, ', so they wait until one of them succeeds; ',
+      'hint: `postbox status` shows the error'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'outage', 'subject', type, 'text', message));
+  END LOOP;
+
   REPEAT
     CALL {schema}.queue_next_resting(who, rests_at, this, type, version);
 

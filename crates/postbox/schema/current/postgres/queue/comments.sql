@@ -14,6 +14,8 @@ COMMENT ON TABLE {schema}.queue_topic IS
   'postbox: how far each consumer has read each topic of its broker.';
 COMMENT ON TABLE {schema}.queue_unhandled IS
   'postbox: the event types for which a consumer has found no handler.';
+COMMENT ON TABLE {schema}.queue_outage IS
+  'postbox: the event types whose handlers keep failing.';
 COMMENT ON TABLE {schema}.queue_type IS
   'postbox: when the first event of each type arrived.';
 COMMENT ON TABLE {schema}.queue_future IS

@@ -17,6 +17,7 @@ DECLARE
   END;
   expected text;
   is_valid boolean := false;
+  pattern  text;
 BEGIN
   IF highest IS NOT NULL THEN
     expected := format('a whole number from %s to %s', lowest, highest);
@@ -24,6 +25,9 @@ BEGIN
   ELSIF key = 'dead_blocks' THEN
     expected := 'true or false';
     is_valid := jsonb_typeof(value) = 'boolean';
+  ELSIF key = 'rate' THEN
+    expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
+    is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
   ELSIF key IN ('worker', 'process') THEN
     expected := 'a UUID';
     is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
@@ -37,17 +41,21 @@ BEGIN
         jsonb_typeof(item) = 'string'
         AND length(name) BETWEEN 1 AND 255
         AND name !~ '^[[:space:]]|[[:space:]]$'
-        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$'))
-      INTO is_valid
+        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$')),
+        min(name) FILTER (WHERE key <> 'topics' AND name ~ '[*]|[#]$|(^|[.])>$')
+      INTO is_valid, pattern
       FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
     END IF;
   ELSE
     RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
       USING ERRCODE = 'PB012',
-      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms or dead_blocks.';
+      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks or rate.';
   END IF;
 
-  IF is_valid IS NOT TRUE THEN
+  IF pattern IS NOT NULL THEN
+    RAISE EXCEPTION 'event_types must be full names, but % is a pattern', quote_literal(left(pattern, 200))
+      USING ERRCODE = 'PB012', HINT = 'List each event type, or leave the key out to get all types.';
+  ELSIF is_valid IS NOT TRUE THEN
     RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
       USING ERRCODE = 'PB012';
   END IF;
@@ -82,8 +90,9 @@ END $body$;
 --
 --   event_types, topics   an array of names, or null for all
 --   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
+--   rate                  such as `14/s`, or null for none; see rate.sql
 --   worker                the caller's id in dispatch_leases(); the worker then gets only these types, and its retry
---                         policy applies only to its own leases
+--                         policy and its rate apply only to its own leases
 --   process               a random id, which all workers of one process share
 --   timeout_ms            the time limit of the worker's handlers, or 0 for none; see frozen.sql
 --
@@ -112,7 +121,8 @@ BEGIN
 
   -- An old replica must still start. It gets no events.
   IF new_name IS NOT NULL THEN
-    RAISE WARNING 'consumer % was renamed to %', consumer, new_name;
+    RAISE WARNING 'consumer % was %', consumer,
+      CASE new_name WHEN consumer THEN 'moved to another database' ELSE 'renamed to ' || new_name END;
     RETURN;
   END IF;
 
@@ -131,6 +141,7 @@ BEGIN
     backoff_max_ms = coalesce((shared -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
     lease_ms = coalesce((shared -> 'lease_ms')::bigint, c.lease_ms),
     dead_blocks = coalesce((shared -> 'dead_blocks')::boolean, c.dead_blocks),
+    rate = CASE WHEN shared -> 'rate' IS NULL THEN c.rate ELSE shared ->> 'rate' END,
     may_replace = CASE WHEN worker IS NOT NULL THEN c.may_replace END,
     event_types = (
       SELECT jsonb_agg(DISTINCT name)

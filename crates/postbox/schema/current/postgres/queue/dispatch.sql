@@ -17,6 +17,7 @@ DECLARE
   due_from timestamptz;
   now_us   bigint := extract(epoch FROM now()) * 1000000;
   timeout  integer;
+  rate     text;
 BEGIN
   SELECT l.due_at INTO due_from
   FROM {schema}.queue_lane l
@@ -32,12 +33,12 @@ BEGIN
     due_from := 'infinity';
   END IF;
 
-  SELECT d.options::jsonb -> 'timeout_ms' INTO timeout
+  SELECT d.options::jsonb -> 'timeout_ms', d.options::jsonb ->> 'rate' INTO timeout, rate
   FROM {schema}.queue_declaration d
   WHERE d.consumer = consumer AND d.declarer = worker;
 
-  INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, seen_at, due_from, timeout_ms)
-  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from, timeout)
+  INSERT INTO {schema}.queue_worker (consumer, id, name, concurrency, held, seen_at, due_from, timeout_ms, rate)
+  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from, timeout, rate)
   ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
   SET concurrency = excluded.concurrency, held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
 
@@ -145,18 +146,23 @@ DECLARE
   ended    tid[];
   heads    record;
   leased   text[];
+  allowed  record;
 BEGIN
   IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
     RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.event_types::jsonb AS types,
+  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.rate, w.event_types::jsonb AS types,
     w.refused IS NOT NULL OR EXISTS (
       SELECT
       FROM {schema}.queue_unhandled u
       WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
-    ) AS has_unhandled
+    ) OR EXISTS (
+      SELECT
+      FROM {schema}.queue_outage o
+      WHERE o.consumer = consumer AND o.since IS NOT NULL
+    ) AS needs_care
   INTO stored
   FROM {schema}.queue_consumer c
   LEFT JOIN {schema}.queue_worker w ON w.consumer = consumer AND w.id = worker
@@ -173,6 +179,7 @@ BEGIN
 
   policy := stored.policy;
   policy.refuses_commit := policy.refuses_commit OR is_strict;
+  policy.rate := coalesce(stored.rate, policy.rate);
   lease_ms := policy.lease_ms;
   seen_at := stored.seen_at;
   is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
@@ -180,7 +187,7 @@ BEGIN
   -- A new consumer may have got events that must return first.
   IF policy.is_new OR policy.may_replace IS NOT NULL THEN
     policy.is_paused := NOT {schema}.queue_admit(consumer) OR policy.is_paused;
-    stored.has_unhandled := true;
+    stored.needs_care := true;
   END IF;
 
   -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
@@ -200,10 +207,31 @@ BEGIN
     PERFORM {schema}.queue_sweep(consumer, worker, held::jsonb);
     due_from := {schema}.queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
     PERFORM {schema}.queue_drop_kept(consumer);
+
+    IF seen_at IS NULL THEN
+      policy.rate := ({schema}.queue_policy(consumer, worker)).rate;
+    END IF;
   END IF;
 
-  IF max > 0 AND NOT policy.is_paused THEN
-    IF batch = 1 AND NOT stored.has_unhandled AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF policy.rate IS NOT NULL AND max > 0 AND NOT policy.is_paused THEN
+    allowed := {schema}.queue_allowance(consumer, policy.rate);
+    max := least(max, allowed.events, concurrency - (SELECT count(*) FROM json_object_keys(held::json)));
+
+    leased := CASE
+      WHEN max > 0 THEN
+        {schema}.queue_lease_due(policy, worker, concurrency, held, max, least(batch, allowed.events / max), due_from)
+      ELSE '{}'
+    END;
+    PERFORM {schema}.queue_spend(consumer, policy.rate, cardinality(leased));
+
+    IF cardinality(leased) = allowed.events THEN
+      wait_ms := allowed.wait_ms;
+    ELSIF max > 0 AND leased = '{}' THEN
+      wait_ms := {schema}.queue_wait(consumer, held, due_from);
+    END IF;
+  ELSIF max > 0 AND NOT policy.is_paused THEN
+    IF batch = 1 AND NOT stored.needs_care AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
       heads := {schema}.queue_lease_heads(
         policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
       leased := heads.events;

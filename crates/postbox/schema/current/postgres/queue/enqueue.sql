@@ -1,7 +1,7 @@
 -- Adding events to their lanes.
 --
--- Each function here upserts into queue_lane with `DO UPDATE .. WHERE false`. That creates a missing lane, and locks an
--- existing one without changing it. The lock keeps queue_advance() from removing the lane before the events commit.
+-- Each function here upserts into queue_lane with `DO UPDATE .. WHERE`. That creates a missing lane, and locks an
+-- existing one even if it stays unchanged. The lock keeps queue_advance() from removing the lane before the events commit.
 
 -- Forgets that these events were ignored, and returns those that were.
 CREATE FUNCTION {schema}.queue_reconsider(consumer text, event_ids uuid[])
@@ -36,6 +36,8 @@ $body$;
 --
 --   raw      an undecodable message, which is stored as `skipped`
 --   ignored  an event that is only recorded
+--
+-- A backfill sets `postbox.past_ids` for its transaction, to an array with a reserved id for each event.
 CREATE FUNCTION {schema}.queue_store(
   consumer        text,
   term            text,
@@ -70,6 +72,7 @@ DECLARE
   fresh     uuid[];
   is_repeat boolean[];                           -- for each event; null if all are fresh
   this      uuid;
+  past_ids  bigint[] := nullif(current_setting('postbox.past_ids', true), '');
 BEGIN
   -- The commit must be durable, because the broker forgets these messages after it.
   IF current_setting('synchronous_commit') = 'off' THEN
@@ -129,11 +132,13 @@ BEGIN
     INSERT INTO {schema}.queue AS e (
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload, digest)
+      schema_version, content_type, headers, payload, digest, last_outcome)
     SELECT
-      consumer, last_id + n, event_ids[n], lanes[n], replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
+      consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
+      replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
       errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
-      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n]
+      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
+      CASE WHEN past_ids IS NOT NULL THEN 'past' END
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
@@ -145,8 +150,8 @@ BEGIN
   GROUP BY s.lane
   ORDER BY s.lane
   ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = l.head
-  WHERE false;
+  SET head = excluded.head, due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
+  WHERE excluded.head < l.head;
 
   last_id := last_id + total;
 

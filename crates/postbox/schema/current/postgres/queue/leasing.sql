@@ -136,7 +136,7 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   this      record;                              -- the current lane
-  event     record;
+  event     {schema}.queue;
   events    text[] := '{}';
   bytes     bigint := 0;
   leased    tid[] := '{}';                       -- the lanes of all new leases
@@ -152,6 +152,8 @@ DECLARE
   others    text[] := '{}';                      -- the versions that are left for other workers
   passes    integer := 500;                      -- how many more events this call may pass over
   is_passed boolean;
+  has_waits boolean;                             -- see outages.sql
+  parks     integer := 0;
 
   -- A FOR loop would read ahead, and lock lanes that it does not need.
   due CURSOR FOR
@@ -179,8 +181,10 @@ BEGIN
     RETURN events;
   END IF;
 
-  SELECT w.refused, now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
-  INTO refused, limit_at
+  SELECT w.refused,
+    now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms',
+    EXISTS (SELECT FROM {schema}.queue_outage o WHERE o.consumer = policy.consumer AND o.since IS NOT NULL)
+  INTO refused, limit_at, has_waits
   FROM {schema}.queue_worker w
   WHERE w.consumer = policy.consumer AND w.id = worker;
 
@@ -225,6 +229,15 @@ BEGIN
           is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> ''
             OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
           EXIT WHEN is_passed;
+
+          IF has_waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
+            IF {schema}.queue_park(event) THEN
+              parks := parks + 1;
+              is_last := parks >= 500;
+              EXIT filling WHEN is_last;
+              CONTINUE filling;
+            END IF;
+          END IF;
 
           -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
           is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
@@ -321,6 +334,11 @@ BEGIN
     EXIT WHEN is_last;
   END LOOP;
   CLOSE due;
+
+  -- Lanes of other types may be due behind the parked ones.
+  IF parks >= 500 THEN
+    PERFORM pg_notify('postbox_queue', policy.consumer);
+  END IF;
 
   UPDATE {schema}.queue_lane l
   SET due_at = NULL

@@ -74,7 +74,14 @@ BEGIN
     RETURN;
   END IF;
 
-  IF own.renamed_to IS NOT NULL THEN
+  IF own.renamed_to = consumer THEN
+    code := 'moved';
+    subject := '';
+    text := format(
+      'consumer %s was moved to another database, so this worker gets no events; hint: run the worker on that database', name);
+    RETURN NEXT;
+    RETURN;
+  ELSIF own.renamed_to IS NOT NULL THEN
     code := 'old_name';
     subject := own.renamed_to;
     text := format(

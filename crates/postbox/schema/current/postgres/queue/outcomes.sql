@@ -6,6 +6,7 @@
 --       queue_advance()  releases the lanes
 --       queue_count()    updates the totals
 --       queue_pass_over() decides about an event without a handler; see unhandled.sql
+--       queue_note_failure() and queue_note_success() start and end a type's wait; see outages.sql
 
 -- Adds to a consumer's totals.
 CREATE FUNCTION {schema}.queue_count(consumer text, failures bigint, ignored bigint)
@@ -164,6 +165,11 @@ DECLARE
   addresses tid[];
   has_aside boolean;
 
+  -- For outages.sql.
+  failed     {schema}.queue_lease[];
+  has_failed boolean;
+  succeeded  text[];
+
   -- One element for each run of events that was applied.
   runs       integer := 0;
   run_leases uuid[];
@@ -198,6 +204,13 @@ BEGIN
         WHEN 'unhandled' THEN unhandled := unhandled || lease;
         ELSE NULL;
       END CASE;
+
+      -- A conflict with another transaction defers an event for at most 100 ms.
+      IF cardinality(lease.lanes) = 1 AND lease.firsts = lease.lasts AND (
+        lease.state = 'failed' OR lease.state = 'deferred' AND lease.retry_at > clock_timestamp() + interval '100 ms'
+      ) THEN
+        failed := failed || lease;
+      END IF;
     END IF;
   END LOOP;
 
@@ -219,9 +232,15 @@ BEGIN
       SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
       FROM applied a
       GROUP BY 2, 3)
-    SELECT array_agg(a.ctid), EXISTS (SELECT FROM {schema}.queue_unhandled u WHERE u.consumer = consumer)
-    INTO addresses, has_aside
+    SELECT array_agg(a.ctid),
+      EXISTS (SELECT FROM {schema}.queue_unhandled u WHERE u.consumer = consumer),
+      EXISTS (SELECT FROM {schema}.queue_outage o WHERE o.consumer = consumer)
+    INTO addresses, has_aside, has_failed
     FROM applied a;
+
+    IF has_failed OR failed IS NOT NULL THEN
+      succeeded := ARRAY(SELECT left(e.event_type, 255) FROM {schema}.queue e WHERE e.ctid = ANY (addresses));
+    END IF;
 
     DELETE FROM {schema}.queue e
     WHERE e.ctid = ANY (addresses);
@@ -241,6 +260,18 @@ BEGIN
 
   IF failures > 0 THEN
     PERFORM {schema}.queue_count(consumer, failures, 0);
+  END IF;
+
+  IF failed IS NOT NULL THEN
+    PERFORM {schema}.queue_lock_counter(consumer);
+
+    FOREACH lease IN ARRAY failed LOOP
+      PERFORM {schema}.queue_note_failure(consumer, lease.lanes[1], lease.firsts[1]);
+    END LOOP;
+  END IF;
+
+  IF succeeded IS NOT NULL THEN
+    PERFORM {schema}.queue_note_success(consumer, succeeded);
   END IF;
 
   IF unhandled IS NOT NULL THEN

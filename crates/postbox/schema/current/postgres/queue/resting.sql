@@ -108,7 +108,8 @@ BEGIN
   END LOOP;
 END $body$;
 
--- Makes up to 1,000 lanes due for each version that must no longer rest. Returns whether there was such a version.
+-- Makes up to 1,000 lanes due for each version that must no longer rest, and reviews the outages. Returns whether either has
+-- left the workers something to do.
 CREATE FUNCTION {schema}.queue_wake(consumer text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -120,6 +121,7 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   rests_at timestamptz;
+  is_owed  boolean := {schema}.queue_review_outages(consumer);
 BEGIN
   FOR rests_at IN
     SELECT r.rests_at
@@ -138,5 +140,5 @@ BEGIN
       FOR UPDATE SKIP LOCKED));
   END LOOP;
 
-  RETURN FOUND;
+  RETURN FOUND OR is_owed;
 END $body$;

@@ -29,7 +29,7 @@ CREATE TABLE {schema}.queue_consumer (
   ids_changed_us bigint,                                          -- when either changed, in microseconds since 1970
 
   is_subscribed  boolean,                                         -- null if the consumer has never subscribed
-  renamed_to     text COLLATE "C",                                -- this row only keeps the old name from coming back
+  renamed_to     text COLLATE "C",                                -- keeps the old name from coming back; its own name after a move
 
   -- Rises when the declarations change, which makes the relays read them again. It is 0 if the consumer is older than
   -- this column, and nobody has declared it since.
@@ -37,7 +37,9 @@ CREATE TABLE {schema}.queue_consumer (
 
   -- Workers get no events while one of these is set; see new_consumers.sql.
   is_new         boolean NOT NULL DEFAULT false,                  -- queue_admit() has not seen it yet
-  may_replace    text COLLATE "C"                                 -- the older consumer of which it may be the new name
+  may_replace    text COLLATE "C",                                -- the older consumer of which it may be the new name
+
+  rate           text                                             -- such as `14/s`; see rate.sql
 );
 
 -- When the first event of each type arrived; see new_types.sql.
@@ -157,7 +159,7 @@ CREATE TABLE {schema}.queue (
   headers        json        NOT NULL,
   error          text,
   payload        bytea,
-  last_outcome   text,                           -- `abandoned`, `unhandled`, `overtaken`, or null for any other
+  last_outcome   text,                           -- `abandoned`, `unhandled`, `overtaken`, `past` after a backfill, or null
   conflicts      bigint      NOT NULL DEFAULT 0, -- see fail_lease()
   digest         bigint,                         -- as in the inbox, whose row can expire first
   PRIMARY KEY (consumer, lane, id)
@@ -171,6 +173,10 @@ WHERE state IN ('discarded', 'reread');
 
 CREATE INDEX queue_aside ON {schema}.queue (consumer, event_type, lane)
 WHERE state = 'aside';
+
+-- Finds the events that a backfill has placed.
+CREATE INDEX queue_past ON {schema}.queue (consumer, event_id)
+WHERE last_outcome = 'past';
 
 -- One row for each type whose events have found no handler, or are kept. A transaction locks the consumer's row in
 -- queue_counter before it changes these rows.
@@ -186,11 +192,27 @@ CREATE TABLE {schema}.queue_unhandled (
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
 
+-- One row for each type whose latest attempts have all failed; see outages.sql. A transaction locks the consumer's row in
+-- queue_counter before it changes these rows.
+CREATE TABLE {schema}.queue_outage (
+  consumer   text COLLATE "C" NOT NULL,
+  event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
+  lanes      uuid[]      NOT NULL,               -- the lanes of those attempts, until the type waits
+  lane       uuid        NOT NULL,               -- with `id`, the event that has failed last
+  id         bigint      NOT NULL,
+  failed_at  timestamptz NOT NULL DEFAULT now(),
+  since      timestamptz,                        -- null until the type waits
+  probe      uuid,                               -- the only lane that may run meanwhile
+  probed_at  timestamptz,
+  retried_at timestamptz,                        -- the last probe with an event that had failed before
+  PRIMARY KEY (consumer, event_type)
+) WITH (fillfactor = 20);
+
 -- One row for each lane that has events. Only short transactions lock these rows, in the order of `lane`. A handler's
 -- transaction never does.
 CREATE TABLE {schema}.queue_lane (
   head     bigint NOT NULL,                      -- no event in the lane has a lower id
-  due_at   timestamptz DEFAULT now(),            -- null while leased, infinity while blocked; see also resting.sql
+  due_at   timestamptz DEFAULT now(),            -- null while leased, infinity while blocked; see resting.sql and outages.sql
   lane     uuid   NOT NULL,
   consumer text COLLATE "C" NOT NULL,
   PRIMARY KEY (consumer, lane)
@@ -268,6 +290,7 @@ CREATE TABLE {schema}.queue_worker (
   revision    bigint,                            -- the consumer's revision at that time
   timeout_ms  integer,                           -- as it has declared; 0 if its handlers have no time limit
   refused     jsonb,                             -- the versions that it has no handler for; see resting.sql
+  rate        text,                              -- as it has declared
   PRIMARY KEY (consumer, id)
 ) WITH (fillfactor = 20);
 
@@ -293,7 +316,8 @@ CREATE TABLE {schema}.queue_counter (
   consumer text COLLATE "C" PRIMARY KEY,
   failures bigint NOT NULL DEFAULT 0,
   ignored  bigint NOT NULL DEFAULT 0,            -- events whose type the consumer does not list
-  late_at  timestamptz                           -- when an event last returned late
+  late_at  timestamptz,                          -- when an event last returned late
+  paced_us bigint NOT NULL DEFAULT 0             -- see rate.sql
 ) WITH (fillfactor = 20);
 
 -- The log of admin operations: retries, discards, pauses, seeks, and changes to the list of consumers.

@@ -33,7 +33,7 @@ AS $body$
 DECLARE
   policy  record;
   this    record;                                -- the current lane
-  event   record;
+  event   {schema}.queue;
   room    integer := max;                        -- how many more events fit into the batch
   bytes   bigint := 0;
   runs    integer := 0;                          -- the number of lanes in the batch
@@ -43,7 +43,9 @@ DECLARE
   types   jsonb;                                 -- see queue_types_of()
   late    text[];                                -- see queue_returning()
   passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over
+  passes  integer := 500;                        -- how many more of those this call may pass over, or park
+  taken   integer := 0;
+  waits   boolean;                               -- see outages.sql
 
   -- A FOR loop would read ahead, and lock lanes that it does not need.
   due CURSOR FOR
@@ -62,7 +64,7 @@ BEGIN
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c.lease_ms, c.is_paused, c.event_types, c.is_new, c.may_replace INTO policy
+  SELECT c.lease_ms, c.is_paused, c.event_types, c.is_new, c.may_replace, c.rate INTO policy
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
   IF NOT FOUND THEN
@@ -92,13 +94,21 @@ BEGIN
   IF policy.event_types IS NOT NULL THEN
     types := {schema}.queue_types_of(consumer, NULL);
   END IF;
-  late := ARRAY(SELECT * FROM {schema}.queue_returning(consumer, types, NULL));
+
+  SELECT ARRAY(SELECT * FROM {schema}.queue_returning(consumer, types, NULL)),
+    EXISTS (SELECT FROM {schema}.queue_outage o WHERE o.consumer = consumer AND o.since IS NOT NULL)
+  INTO late, waits;
 
   IF late <> '{}' THEN
     PERFORM {schema}.queue_return(consumer, late, max);
   END IF;
 
+  IF policy.rate IS NOT NULL THEN
+    room := least(room, ({schema}.queue_allowance(consumer, policy.rate)).events);
+  END IF;
+
   OPEN due;
+  <<filling>>
   WHILE room > 0 AND passes > 0 LOOP
     FETCH due INTO this;
     EXIT WHEN NOT FOUND;
@@ -121,6 +131,13 @@ BEGIN
       IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
         passed := event.id;
         EXIT;
+      END IF;
+
+      IF waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
+        IF {schema}.queue_park(event) THEN
+          passes := passes - 1;
+          CONTINUE filling;
+        END IF;
       END IF;
 
       -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
@@ -150,6 +167,7 @@ BEGIN
       received_at := event.received_at;
       RETURN NEXT;
 
+      taken := taken + 1;
       room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
       EXIT WHEN room = 0;
     END LOOP;
@@ -172,6 +190,10 @@ BEGIN
     END IF;
   END LOOP;
   CLOSE due;
+
+  IF policy.rate IS NOT NULL THEN
+    PERFORM {schema}.queue_spend(consumer, policy.rate, taken);
+  END IF;
 
   IF runs > 0 THEN
     INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, expires_at)

@@ -59,6 +59,20 @@ BEGIN
     RETURN NEXT;
   END IF;
 
+  FOR subject IN
+    SELECT o.event_type
+    FROM {schema}.queue_outage o
+    WHERE o.consumer = consumer AND o.since IS NOT NULL
+    LIMIT 100
+  LOOP
+    code := 'outage';
+    text := format(
+      'the events of the type %s keep failing in consumer %s, so they wait until one of them succeeds; hint: '
+        || '`postbox status` shows the error',
+      {schema}.queue_quote(subject), name);
+    RETURN NEXT;
+  END LOOP;
+
   FOR subject IN SELECT DISTINCT f.worker FROM {schema}.queue_frozen(consumer, '15 s') f LOOP
     code := 'frozen';
     text := format(

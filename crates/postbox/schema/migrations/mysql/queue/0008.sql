@@ -1,8 +1,8 @@
 -- compatible-from: 1
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. The routines in
--- removed.sql only fail with their upgrade step.
+-- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
+-- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -10,16 +10,35 @@ SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
 
 ALTER TABLE {schema}.queue_consumer
   ADD COLUMN is_new      boolean NOT NULL DEFAULT FALSE,
-  ADD COLUMN may_replace varbinary(255);
+  ADD COLUMN may_replace varbinary(255),
+  ADD COLUMN rate        varbinary(16);
 
 ALTER TABLE {schema}.queue_counter
-  ADD COLUMN late_at datetime(6);
+  ADD COLUMN late_at  datetime(6),
+  ADD COLUMN paced_us bigint NOT NULL DEFAULT 0;
 
 ALTER TABLE {schema}.queue_worker
   ADD COLUMN timeout_ms int,
-  ADD COLUMN refused    mediumtext;
+  ADD COLUMN refused    mediumtext,
+  ADD COLUMN rate       varbinary(16);
 
 SET lock_wait_timeout = @postbox_lock_wait;
+
+-- One row for each type whose latest attempts have all failed; see outages.sql.
+CREATE TABLE {schema}.queue_outage (
+  consumer   varbinary(255)  NOT NULL,
+  event_type varbinary(1020) NOT NULL,  -- its first 255 characters
+  lanes      varbinary(256)  NOT NULL,  -- the lanes of those attempts, one after the other, until the type waits
+  lane       binary(16)      NOT NULL,  -- with `id`, the event that has failed last
+  id         bigint          NOT NULL,
+  failed_at  datetime(6)     NOT NULL,
+  since      datetime(6),               -- null until the type waits
+  probe      binary(16),                -- the only lane that may run meanwhile
+  probed_at  datetime(6),
+  retried_at datetime(6),               -- the last probe with an event that had failed before
+
+  PRIMARY KEY (consumer, event_type)
+) ENGINE = InnoDB;
 
 -- When the first event of each type arrived; see new_types.sql.
 CREATE TABLE {schema}.queue_type (
@@ -83,26 +102,32 @@ DELIMITER ;;
 -- install: queue_find_takers 53f4d560548aa94e
 -- install: queue_may_rest f5586d5d83c2a1c0
 -- install: queue_next_resting d13c63c05d1132d5
--- install: queue_wake 008dca27ab80e7a1
+-- install: queue_allowance 8df8d21c75fc726c
+-- install: queue_spend ac9d83d225e54371
+-- install: queue_note_failure fd819a5497a574a4
+-- install: queue_park 67907f67a1160659
+-- install: queue_probe ed8410e02ef84f00
+-- install: queue_review_outages 1b1e88fe83f45068
+-- install: queue_wake 34f3e8599ba26579
 -- install: queue_postpone 94f20c13bfe70091
 -- install: queue_note_unhandled a060859cf7b453c8
 -- install: queue_pass_over 9d89208b7f23b2dd
 -- install: queue_returning 9336f8a89e4dea72
 -- install: queue_return_lane 66678ce3b4ee14c0
--- install: queue_apply 52509844ef14cd23
--- install: queue_close 7591e1210d22c15e
+-- install: queue_apply 1aac36f2d9817fbf
+-- install: queue_close 6f987d4758d2acba
 -- install: queue_settle 3c1f65ef3d19b4be
 -- install: queue_predict_death bc39d6f41f61d0f3
--- install: queue_heartbeat 36ceb4c57689be12
--- install: queue_prepare_worker 636ab50a30da0adf
--- install: queue_lease_due 64e437b07e42e444
--- install: queue_lease_run 4c385a77b67fa22e
+-- install: queue_heartbeat 763c83e249fa975f
+-- install: queue_prepare_worker 6031b6a205a5ddec
+-- install: queue_lease_due d6bbc4d7a8d53f68
+-- install: queue_lease_run 6b8938b8ce5d2074
 -- install: fail_lease 44fa7b64efe7ad22
--- install: queue_warnings 1262ca664356b991
--- install: queue_mistakes 4c590198aa6ff01f
+-- install: queue_warnings dc9224c365121761
+-- install: queue_mistakes 781df6b98d7e4110
 -- install: subscribe b118263177c80226
--- install: queue_check_option 99b36e8d053b17f8
--- install: declare_consumer f6cbda068f33e9b8
+-- install: queue_check_option ddc04d4173c5fe60
+-- install: declare_consumer 2efed353cec3f995
 -- install: set_consumer b00793f592d10e86
 -- install: dispatch 525d115d78fed4fe
 -- install: queue_has_joined_late 0f1ed434a2b7b3e6

@@ -1,8 +1,8 @@
 -- compatible-from: 7
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. The routines in
--- removed.sql only fail with their upgrade step.
+-- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
+-- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
 
 -- The view comes before its table, because its readers lock them in that order.
 CREATE OR REPLACE VIEW {schema}.queue_event AS
@@ -58,14 +58,37 @@ CROSS JOIN LATERAL (
 
 ALTER TABLE {schema}.queue_consumer
   ADD COLUMN is_new      boolean NOT NULL DEFAULT false,
-  ADD COLUMN may_replace text COLLATE "C";
+  ADD COLUMN may_replace text COLLATE "C",
+  ADD COLUMN rate        text;
 
 ALTER TABLE {schema}.queue_counter
-  ADD COLUMN late_at timestamptz;
+  ADD COLUMN late_at  timestamptz,
+  ADD COLUMN paced_us bigint NOT NULL DEFAULT 0;
 
 ALTER TABLE {schema}.queue_worker
   ADD COLUMN timeout_ms integer,
-  ADD COLUMN refused    jsonb;
+  ADD COLUMN refused    jsonb,
+  ADD COLUMN rate       text;
+
+-- Finds the events that a backfill has placed.
+CREATE INDEX queue_past ON {schema}.queue (consumer, event_id)
+WHERE last_outcome = 'past';
+
+-- One row for each type whose latest attempts have all failed; see outages.sql. A transaction locks the consumer's row in
+-- queue_counter before it changes these rows.
+CREATE TABLE {schema}.queue_outage (
+  consumer   text COLLATE "C" NOT NULL,
+  event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
+  lanes      uuid[]      NOT NULL,               -- the lanes of those attempts, until the type waits
+  lane       uuid        NOT NULL,               -- with `id`, the event that has failed last
+  id         bigint      NOT NULL,
+  failed_at  timestamptz NOT NULL DEFAULT now(),
+  since      timestamptz,                        -- null until the type waits
+  probe      uuid,                               -- the only lane that may run meanwhile
+  probed_at  timestamptz,
+  retried_at timestamptz,                        -- the last probe with an event that had failed before
+  PRIMARY KEY (consumer, event_type)
+) WITH (fillfactor = 20);
 
 -- When the first event of each type arrived; see new_types.sql.
 CREATE TABLE {schema}.queue_type (
@@ -93,6 +116,8 @@ CREATE TABLE {schema}.queue_future (
 
 CREATE INDEX queue_future_age ON {schema}.queue_future (stored_at);
 
+COMMENT ON TABLE {schema}.queue_outage IS
+  'postbox: the event types whose handlers keep failing.';
 COMMENT ON TABLE {schema}.queue_type IS
   'postbox: when the first event of each type arrived.';
 COMMENT ON TABLE {schema}.queue_future IS
@@ -105,8 +130,8 @@ COMMENT ON TABLE {schema}.queue_future IS
 -- install: queue_had_applied 0149906bb3bfcb2b
 -- install: queue_has_joined_late 2a01ac8e84abf198
 -- install: queue_outbox_faults 086b9a11c032d46f
--- install: queue_check_option 52945fc1f9e4e6af
--- install: declare_consumer 2420a05bb9d633ad
+-- install: queue_check_option 538eb7a1de3b57a0
+-- install: declare_consumer bcf5f0991ce7f8b3
 -- install: queue_wants 4e81257252a392cd
 -- install: set_consumer 4d41b986aba55955
 -- install: queue_is_new_type 7d875ddefdef4814
@@ -125,31 +150,40 @@ COMMENT ON TABLE {schema}.queue_future IS
 -- install: queue_return_lane c43642edcd145f52
 -- install: queue_policy 7a6f6c94c9c0e20e
 -- install: queue_record eebd8b523a66a18c
--- install: queue_close 5cd6d272a7e85fb7
+-- install: queue_close cffffff5b64bde8d
 -- install: queue_predict_death ffe0cac3bf21df81
--- install: queue_store 1c09a4cb7e8d5969
--- install: queue_lease_due 47c38e03927947bb
--- install: queue_serve 8314352b04aae55a
+-- install: queue_store 74221c0abd3c750b
+-- install: queue_lease_due 89d4502e7dc224fb
+-- install: queue_serve 50394f3c48940387
 -- install: dispatch_leases 20171e72a283b21d
--- install: take 976c55d2121e6575
+-- install: take f453760c6960a47b
 -- install: queue_terminate 23e5b1917f239815
 -- install: queue_frozen c88bb7ab78f21902
 -- install: queue_note_refusal 5c2eef0128f0d4db
 -- install: queue_find_takers 90d10eab8e36bd6f
 -- install: queue_may_rest 82831ecc45b967f5
 -- install: queue_resting 6344ec5db7289a71
--- install: queue_wake 029ecf2b847a13c4
+-- install: queue_interval_us 03ba372d88450fda
+-- install: queue_allowance 0a955ec36eba5f2a
+-- install: queue_spend fe14b62383639c39
+-- install: queue_parked_at 554ab117c94c7246
+-- install: queue_note_failure b7ee5c321797ad59
+-- install: queue_note_success 147170422a829c5b
+-- install: queue_park 5af58ef1635ebe42
+-- install: queue_probe 7e0ee785e5f07aeb
+-- install: queue_review_outages b271988ff95bec36
+-- install: queue_wake 08fa8e074f9366b7
 -- install: queue_postpone 37baba1b8c518325
 -- install: begin_lease 8d126e34b9f6fae5
 -- install: finish_lease 343e4163bba4b07f
 -- install: queue_seize a7bf27b805b86da5
--- install: queue_heartbeat 922059e100f230ed
+-- install: queue_heartbeat d4661b373d1d12a3
 -- install: queue_lease_heads 3351b215c00eba8a
 -- install: queue_settle 47ff318ea0f21015
 -- install: queue_timeout_hint 38656243a02b540a
 -- install: fail_lease 12e13f3341f81148
--- install: queue_warnings c1b8d90edf4c28b5
--- install: queue_mistakes 8b76ba1de14d2c8b
+-- install: queue_warnings 8f9bbb3555b0c5c2
+-- install: queue_mistakes c8ac32345de8f429
 -- install: declare_worker dec047a36cf97487
 
 -- The types that the consumers know are old.
@@ -199,7 +233,8 @@ WHERE r.consumer = c.consumer;
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::{schema}.queue)::text;
-  tables  text := concat(pg_typeof(NULL::{schema}.queue_type), ', ', pg_typeof(NULL::{schema}.queue_future));
+  tables  text := concat_ws(', ',
+    pg_typeof(NULL::{schema}.queue_type), pg_typeof(NULL::{schema}.queue_future), pg_typeof(NULL::{schema}.queue_outage));
   granted record;
 BEGIN
   FOR granted IN
@@ -218,7 +253,8 @@ BEGIN
       'declare_worker', 'queue_wants', 'queue_is_new_type', 'queue_note_kept', 'queue_drop_kept', 'queue_inherit',
       'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
       'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
-      'queue_resting', 'queue_wake', 'queue_postpone')
+      'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
+      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages')
     JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
     CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
     WHERE c.oid = queue AND added.proacl IS NOT NULL
