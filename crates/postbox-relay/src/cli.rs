@@ -335,7 +335,7 @@ impl Command {
 }
 
 /// The environment. Unrelated variables that are not UTF-8 are skipped.
-fn environment() -> Result<BTreeMap<String, String>, Failure> {
+pub(crate) fn environment() -> Result<BTreeMap<String, String>, Failure> {
     let mut environment = BTreeMap::new();
     for (name, value) in std::env::vars_os() {
         match (name.into_string(), value.into_string()) {

@@ -4,6 +4,7 @@
 //! `held`. Its column `replay` is 0 for an event's first delivery, positive for a replay, and negative for a dead
 //! letter.
 
+use super::search::{aggregate_splits, matches_pattern};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,6 +30,19 @@ pub struct Selection {
     pub states: Vec<String>,
     /// The stream. `None` selects all streams.
     pub stream: Option<String>,
+}
+
+impl Selection {
+    /// Whether the type and the aggregate match. A type and an id may contain slashes, so any reading of `aggregate` counts.
+    #[doc(hidden)]
+    pub fn has_names(&self, event_type: &str, aggregate_type: &str, aggregate_id: &str) -> bool {
+        let is_aggregate = |text: &String| {
+            text == aggregate_type || aggregate_splits(text).any(|reading| reading == (aggregate_type, aggregate_id))
+        };
+
+        self.event_type.as_ref().is_none_or(|pattern| matches_pattern(pattern, event_type))
+            && self.aggregate.as_ref().is_none_or(is_aggregate)
+    }
 }
 
 /// A point in time.

@@ -1,14 +1,15 @@
 //! The one interface through which commands and monitoring reach any source.
 
-use super::DueTimes;
 use super::pause::{Pause, PauseChange};
 use super::search::{Filter, SearchIndex};
 use super::types::{
-    Activity, Attempt, Finding, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace,
+    Activity, Attempt, Migrated, Preview, Resend, Roles, RoutingSample, SlotStatus, StreamStatus, Trace,
 };
+use super::{DueTimes, Finding};
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::destinations::StoredDestinations;
 use crate::admin::erasure::{Erased, Erasure};
+use crate::admin::history::{Archive, ArchiveRequest};
 use crate::admin::leases::{HeldLease, LeaseReport};
 use crate::admin::scan::{Scanned, Visit};
 use crate::error::refused;
@@ -93,6 +94,18 @@ pub trait Admin: Send + Sync {
     #[doc(hidden)]
     async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
         Ok(Scanned::blind(&format!("this source ({}) keeps no record of published events", self.name())))
+    }
+
+    /// Those of these row ids of postbox's own outbox whose events the stream does not count as published.
+    #[doc(hidden)]
+    async fn unpublished(&self, stream: &str, ids: &[i64]) -> Result<Vec<i64>, SourceError> {
+        Err(unsupported("reading past events", self.name()))
+    }
+
+    /// Opens the files to which retention has copied expired events.
+    #[doc(hidden)]
+    async fn archive(&self, request: ArchiveRequest) -> Result<Archive, SourceError> {
+        Err(unsupported("reading the archive in order", self.name()))
     }
 
     /// For a source that cannot count its unread events: the stream's stored position in the log, and the log's end.

@@ -5,6 +5,7 @@ pub mod acts;
 pub mod destinations;
 pub mod erasure;
 mod finding;
+pub mod history;
 mod interface;
 pub mod leases;
 pub mod pause;

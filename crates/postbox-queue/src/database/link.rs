@@ -13,6 +13,9 @@ use tokio::sync::{Mutex, OnceCell};
 /// The version of the part `inbox` that adds the table `inbox_horizon`.
 const HORIZONS_VERSION: i32 = 3;
 
+/// A page whose rows are too large together is divided by this, so that few queries find a size that fits.
+pub(crate) const PAGE_SHRINK_FACTOR: usize = 8;
+
 /// Make one call at a time. After an error or a cancelled call, open a new link: a transaction may be open, or the
 /// database may have moved.
 pub struct Link {
@@ -65,6 +68,34 @@ impl Link {
 
     pub(crate) fn is_closed(&self) -> bool {
         self.connection.is_closed()
+    }
+
+    /// Runs a query with a `LIMIT`, and also returns whether no further rows follow. `limit` is kept from one page to the
+    /// next. It shrinks until the rows fit into `bytes_max`, and grows again up to `rows_max`.
+    pub(crate) async fn page(
+        &self,
+        action: &'static str,
+        query: &str,
+        limit: &mut usize,
+        rows_max: usize,
+        bytes_max: usize,
+    ) -> Result<(Vec<Row>, bool), SourceError> {
+        loop {
+            let asked = *limit;
+            let (rows, bytes) =
+                self.connection.query_within(action, format!("{query} LIMIT {asked}"), bytes_max, true).await?;
+
+            let Some(rows) = rows else {
+                *limit = asked.div_ceil(PAGE_SHRINK_FACTOR);
+                continue;
+            };
+            if bytes < bytes_max / 2 {
+                *limit = rows_max.min(asked * 2);
+            }
+
+            let is_last = rows.len() < asked;
+            return Ok((rows, is_last));
+        }
     }
 
     /// The queue's version, or 0 without a queue.

@@ -1,29 +1,41 @@
-//! Gives one consumer past events from the outbox, ahead of the newer events in its queue.
+//! Gives one consumer past events from the archive and the outbox, ahead of the newer events in its queue.
 //!
 //! The consumer is paused meanwhile, and keeps receiving. Its past events get ids from a reserved range, so all later
 //! arrivals are queued behind them. An interrupted backfill leaves the consumer paused, and is safe to repeat.
 //!
-//! The horizon is the time up to which the inbox has deleted the consumer's ids, and so cannot recognize duplicates.
+//! The preview and the backfill both read the history page by page, and keep only counts. So their memory does not grow with it.
 //!
+//! The horizon is the time up to which the inbox has deleted the consumer's ids, and so cannot recognize duplicates.
 //! The roster is the database's list of consumers, and a declaration in it says which events a consumer wants.
-//! `self.link` is the connection to the queue's database. A `Receipt` here says what became of an event that arrived there.
 
 use super::editor::RosterEditor;
+use super::placement::{Place, Whereabouts};
 use crate::error::RequestError;
 use crate::receive::advice::shell_quote;
-use crate::receive::direct::history::{self, Entry, History, count_late};
+use crate::receive::direct::history::History;
+use crate::receive::direct::past::Past;
 use crate::receive::stream::Outbox;
 use crate::receive::targets::Target;
+use crate::roster::additions::Additions;
 use crate::roster::consumer::StoredConsumer;
 use crate::roster::declaration::{Declaration, DeclarerKind, Options};
-use crate::store::receipts::Receipt;
-use postbox_db::internal::admin::acts::{Moment, Selection};
-use std::collections::{HashMap, HashSet};
+use crate::store::event::QueueEvent;
+use crate::store::policy::Policy;
+use crate::store::writer::Writer;
+use postbox_db::internal::admin::Progress;
+use postbox_db::internal::admin::acts::Selection;
+use postbox_db::internal::admin::history::PastEvent;
+use postbox_engine::failpoint::{self, Failpoint};
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::Range;
 use std::time::{Duration, Instant};
+use tokio::sync::OnceCell;
 use uuid::Uuid;
 
-const STREAM_WAIT: Duration = Duration::from_secs(300);
-const STREAM_POLL: Duration = Duration::from_millis(200);
+/// The aggregates for which missing events are counted. Beyond these, any applied event may have overtaken one.
+const COUNTED_AGGREGATES_MAX: usize = 100_000;
+pub(super) const STREAM_WAIT: Duration = Duration::from_secs(300);
+pub(super) const STREAM_POLL: Duration = Duration::from_millis(200);
 
 pub struct BackfillRequest {
     pub consumer: String,
@@ -35,18 +47,60 @@ pub struct BackfillRequest {
     pub allows_repeats: bool,
     /// Only the events that the consumer has ignored because of their type.
     pub only_ignored: bool,
+    /// Reads the archive even if the selection has no `since`.
+    pub reads_archive: bool,
 }
 
 #[derive(Default)]
 pub struct BackfillPlan {
-    /// The events that the consumer gets.
-    pub missing: HashSet<Uuid>,
+    /// The number of events that the consumer gets.
+    pub missing: u64,
     /// How many of them are older than an event of their aggregate that it has already applied.
     pub late: usize,
     /// The events that are left out, because the inbox may have forgotten that they were applied.
     pub too_old: usize,
-    /// The missing and the queued events, in their order.
-    ordered: Vec<Entry>,
+}
+
+/// One pass over the history.
+struct Pass<'a> {
+    editor: &'a RosterEditor,
+    request: &'a BackfillRequest,
+    history: &'a History,
+    target: &'a Target,
+    additions: Additions,
+    /// The time from which the inbox keeps ids, and the horizon.
+    retained_from: i64,
+    horizon: Option<i64>,
+    remembers_all: OnceCell<bool>,
+
+    plan: BackfillPlan,
+    /// By aggregate, the missing events since its last applied one.
+    missing: HashMap<u64, usize>,
+    /// The missing events of further aggregates.
+    uncounted: usize,
+}
+
+/// The queue into which a pass puts the events. The preview has none.
+struct Placing {
+    writer: Writer,
+    reserved: Range<i64>,
+    next_id: i64,
+}
+
+/// An event that the consumer wants.
+struct Wanted {
+    event: QueueEvent,
+    /// A hash of its aggregate.
+    key: u64,
+    written_at: i64,
+    /// Whether the stream has published it, and the request selects it.
+    is_selected: bool,
+}
+
+/// What a page has for the queue, in its order.
+enum Step {
+    Add(Box<QueueEvent>, u64),
+    Keep(Place, u64),
 }
 
 impl BackfillPlan {
@@ -86,14 +140,15 @@ impl RosterEditor {
         Ok(consumer)
     }
 
-    /// `target` is the consumer as it is after the request's declaration.
+    /// `target` is the consumer as it is after the request's declaration. `progress` gets the number of missing events so far.
     pub async fn plan_backfill(
         &self,
         request: &BackfillRequest,
         outbox: &Outbox,
         target: &Target,
+        progress: Progress<'_>,
     ) -> Result<BackfillPlan, RequestError> {
-        self.find_missing(request, &History::open(outbox).await?, target).await
+        Box::pin(self.pass(request, outbox, target, None, progress)).await
     }
 
     /// Returns what it has done, which may differ from the preview. `words` describes the request's selection for the log
@@ -104,6 +159,7 @@ impl RosterEditor {
         outbox: &Outbox,
         target: &Target,
         words: &str,
+        progress: Progress<'_>,
     ) -> Result<BackfillPlan, RequestError> {
         let name = &request.consumer;
 
@@ -111,93 +167,211 @@ impl RosterEditor {
         // the reserved ids, and no worker takes them early.
         self.link.create(name).await?;
         self.pause(name).await?;
-        let mut next_id = self.link.reserve_ids(name).await?;
+        let reserved = self.link.reserve_ids(name).await?;
         if let Some(options) = &request.declaration {
             self.add(name, options).await?;
         }
+        failpoint::pass(Failpoint::Acting)?;
 
         wait_for_stream(outbox).await?;
+        self.link.wait_for_handlers(name).await?;
 
-        let history = History::open(outbox).await?;
-        let plan = self.find_missing(request, &history, target).await?;
-        let mut rest = &plan.ordered[..];
-        while !rest.is_empty() {
-            let events = history.next_page(&mut rest, target).await?;
-            let missing = events.iter().filter(|event| plan.missing.contains(&event.event_id));
-            history::store(&self.link, target, &Vec::from_iter(missing.cloned())).await?;
-
-            // Queued events are renumbered too, so that missing ones can go between them. With sequence order, the events'
-            // own numbers decide.
-            if !events.is_empty() && !target.policy.requires_sequence {
-                self.link.reorder(name, &events, next_id).await?;
-                next_id += events.len() as i64;
-            }
-        }
+        let policy = Policy { guard: Some(self.link.queue.is_stopped_sql(name)), ..target.policy.clone() };
+        let writer = Writer::open(&self.link, name, &policy).await?;
+        let placing = Placing { writer, next_id: reserved.start, reserved };
+        let plan = Box::pin(self.pass(request, outbox, target, Some(placing), progress)).await?;
 
         let selection = format!("backfill from stream {} {words}", outbox.stream.name);
         let selection = selection.trim_end().to_owned() + if request.allows_repeats { " --allow-repeats" } else { "" };
-        self.link.record(self.record("replay", name, &selection, plan.missing.len() as u64)).await?;
+        self.link.record(self.record("replay", name, &selection, plan.missing)).await?;
         self.resume(name).await?;
         Ok(plan)
     }
 
-    async fn find_missing(
+    async fn pass(
         &self,
         request: &BackfillRequest,
-        history: &History,
+        outbox: &Outbox,
         target: &Target,
+        mut placing: Option<Placing>,
+        progress: Progress<'_>,
     ) -> Result<BackfillPlan, RequestError> {
         let name = &target.name;
-        let since = request.selection.since.map(|since| Moment::At(since.micros(self.roster.now)));
-        let selection = Selection { since, stream: None, ..request.selection.clone() };
-        // The closure could filter further by topic and time, which a backfill does not need.
-        let mut entries = Box::pin(history.list(target, &selection, &HashMap::new(), |_, _| true)).await?;
-        entries.retain(|entry| entry.is_listed);
+        let history = History::open(outbox).await?;
+        let archive = outbox.archive.clone().filter(|_| request.reads_archive || request.selection.since.is_some());
+        let mut past = Past::open(&history, &request.selection, archive, self.roster.now).await?;
 
-        let receipts = self.link.receipts(name, &Vec::from_iter(entries.iter().map(|entry| entry.id))).await?;
+        let mut pass = Pass {
+            editor: self,
+            request,
+            history: &history,
+            target,
+            additions: self.link.confirm_additions(name, &target.policy.additions).await?,
+            retained_from: self.link.memory(name).await?.retained_from,
+            horizon: self.link.horizon(name).await?,
+            remembers_all: OnceCell::new(),
+            plan: BackfillPlan::default(),
+            missing: HashMap::new(),
+            uncounted: 0,
+        };
 
-        let horizon = if request.allows_repeats { None } else { self.horizon(name, &entries).await? };
+        // The next page is read while this one is stored.
+        let mut page = past.next_page().await?;
+        while !page.is_empty() {
+            let (next, taken) = tokio::join!(Box::pin(past.next_page()), Box::pin(pass.take(page, placing.as_mut())));
+            taken?;
 
-        let mut plan = BackfillPlan::default();
-        // An event without a receipt is one that the consumer has no record of.
-        for entry in &entries {
-            match receipts.get(&entry.id) {
-                Some(Receipt::Applied | Receipt::Queued) => {}
-                None if request.only_ignored => {}
-                None if horizon.is_some_and(|horizon| entry.written_at.max(entry.wanted_since) <= horizon) => {
-                    plan.too_old += 1;
-                }
-                None | Some(Receipt::Ignored) => {
-                    plan.missing.insert(entry.id);
+            progress(pass.plan.missing);
+            page = next?;
+        }
+        Ok(pass.plan)
+    }
+}
+
+impl Pass<'_> {
+    async fn take(&mut self, page: Vec<PastEvent>, placing: Option<&mut Placing>) -> Result<(), RequestError> {
+        let wanted = self.wanted(&page)?;
+        let events = Vec::from_iter(wanted.iter().map(|wanted| &wanted.event));
+        let reserved = placing.as_ref().map_or(0..0, |placing| placing.reserved.clone());
+        let found = self.editor.link.whereabouts(&self.target.name, &events, &reserved).await?;
+
+        let mut steps = Vec::new();
+        for wanted in wanted {
+            match found.get(&wanted.event.event_id) {
+                Some(Whereabouts::Applied) => self.count_applied(wanted.key),
+                Some(Whereabouts::InLane(place)) => steps.push(Step::Keep(*place, wanted.key)),
+                Some(Whereabouts::OutsideLane) => {}
+                _ if !wanted.is_selected => {}
+                None if self.request.only_ignored => {}
+                None if self.may_be_forgotten(&wanted).await? => self.plan.too_old += 1,
+                None | Some(Whereabouts::Ignored) => {
+                    self.count_missing(wanted.key);
+                    steps.push(Step::Add(Box::new(wanted.event), wanted.key));
                 }
             }
         }
 
-        let is_missing = |entry: &Entry| plan.missing.contains(&entry.id);
-        let has = |entry: &Entry, receipt: Receipt| receipts.get(&entry.id) == Some(&receipt);
+        match placing {
+            Some(placing) => self.place(steps, placing).await,
+            None => Ok(()),
+        }
+    }
 
-        let compared = entries.iter().filter(|entry| is_missing(entry) || has(entry, Receipt::Applied));
-        plan.late = count_late(compared.map(|entry| (entry.key, !is_missing(entry))));
+    fn wanted(&self, page: &[PastEvent]) -> Result<Vec<Wanted>, RequestError> {
+        let now = self.editor.roster.now;
+        let selection = &self.request.selection;
 
-        // An aggregate that lacks no event keeps the order that it has in the queue.
-        let changed =
-            HashSet::<u64>::from_iter(entries.iter().filter(|entry| is_missing(entry)).map(|entry| entry.key));
-        entries.retain(|entry| is_missing(entry) || has(entry, Receipt::Queued) && changed.contains(&entry.key));
-        plan.ordered = entries;
-        Ok(plan)
+        let mut wanted = Vec::new();
+        for PastEvent { event, is_published, .. } in page {
+            // A writer can set any time.
+            let written_at = event.created_at().clamp(0, now);
+            let is_selected = *is_published
+                && selection.since.is_none_or(|since| written_at >= since.micros(now))
+                && selection.until.is_none_or(|until| written_at < until.micros(now))
+                && selection.has_names(event.event_type(), event.aggregate_type(), event.aggregate_id())
+                && (selection.events.is_empty() || selection.events.contains(&Uuid::from_bytes(event.event_id())));
+
+            match self.history.decode(event, self.target) {
+                Ok(Some(decoded)) => wanted.push(Wanted { event: decoded, key: event.key(), written_at, is_selected }),
+                Err(error) if is_selected => return Err(error.into()),
+                Ok(None) | Err(_) => {}
+            }
+        }
+        Ok(wanted)
     }
 
     /// Deletions by an operator or an older schema record no horizon. Without one, this checks whether the inbox has lost
     /// ids, and then uses the start of its retention. That check reads the whole inbox, so it runs only if an event is
     /// that old.
-    async fn horizon(&self, name: &str, entries: &[Entry]) -> Result<Option<i64>, RequestError> {
-        if let Some(horizon) = self.link.horizon(name).await? {
-            return Ok(Some(horizon));
+    async fn may_be_forgotten(&self, Wanted { event, written_at, .. }: &Wanted) -> Result<bool, RequestError> {
+        let applicable_at = self.additions.wanted_since(&event.topic, &event.event_type).max(*written_at);
+
+        Ok(match self.horizon {
+            _ if self.request.allows_repeats => false,
+            Some(horizon) => applicable_at <= horizon,
+            None if applicable_at > self.retained_from => false,
+            None => !*self.remembers_all.get_or_try_init(|| self.editor.link.remembers_all(&self.target.name)).await?,
+        })
+    }
+
+    fn count_missing(&mut self, key: u64) {
+        self.plan.missing += 1;
+
+        if self.missing.len() < COUNTED_AGGREGATES_MAX || self.missing.contains_key(&key) {
+            *self.missing.entry(key).or_default() += 1;
+        } else {
+            self.uncounted += 1;
+        }
+    }
+
+    fn count_applied(&mut self, key: u64) {
+        self.plan.late += self.missing.remove(&key).unwrap_or_else(|| std::mem::take(&mut self.uncounted));
+    }
+
+    /// A queued event moves to its place in the history if its lane has an event from a backfill. That includes an interrupted
+    /// one, so repeating the command restores the order. So does an event that has arrived since the reservation, because a
+    /// missing one may follow it. Any other lane keeps the order that it has.
+    async fn place(&self, steps: Vec<Step>, placing: &mut Placing) -> Result<(), RequestError> {
+        let link = &self.editor.link;
+        let name = &self.target.name;
+
+        let unmarked = steps.iter().filter_map(|step| match step {
+            Step::Keep(place, _) if !place.is_past => Some(place.lane),
+            _ => None,
+        });
+        let lanes_with_past = link.lanes_with_past(name, &BTreeSet::from_iter(unmarked)).await?;
+
+        let mut added = Vec::new();
+        let mut moves = Vec::new();
+        let mut changed = HashSet::new();
+        for step in steps {
+            let id = placing.next_id;
+            placing.next_id += 1;
+
+            match step {
+                Step::Add(event, key) => {
+                    changed.insert(key);
+                    added.push(QueueEvent { past_id: Some(id), ..*event });
+                }
+                // With sequence order, the events' own numbers decide.
+                Step::Keep(..) if self.target.policy.requires_sequence => {}
+                Step::Keep(place, key) => {
+                    let is_changed = place.is_past || changed.contains(&key) || lanes_with_past.contains(&place.lane);
+                    if is_changed || place.id >= placing.reserved.end {
+                        changed.insert(key);
+                        moves.push((place, id));
+                    }
+                }
+            }
         }
 
-        let retained_from = self.link.memory(name).await?.retained_from;
-        let has_older = entries.iter().any(|entry| entry.written_at < retained_from);
-        Ok((has_older && !self.link.remembers_all(name).await?).then_some(retained_from))
+        if !added.is_empty() && !Box::pin(placing.writer.store(None, None, &added)).await? {
+            let problem = format!("consumer {name} was resumed or changed during its backfill, which is incomplete");
+            return Err(RequestError::refused(problem, "repeat the command"));
+        }
+        failpoint::pass(Failpoint::Acting)?;
+
+        if !self.target.settings.is_fed_by_streams() {
+            moves.extend(self.find_displaced(&added, &placing.reserved).await?);
+        }
+        Ok(link.renumber(name, &moves).await?)
+    }
+
+    /// A receiver may have stored some of these events just before the backfill, which has then dropped them as duplicates.
+    async fn find_displaced(
+        &self,
+        added: &[QueueEvent],
+        reserved: &Range<i64>,
+    ) -> Result<Vec<(Place, i64)>, RequestError> {
+        let found = self.editor.link.whereabouts(&self.target.name, &Vec::from_iter(added), reserved).await?;
+
+        let displaced = |event: &QueueEvent| match found.get(&event.event_id)? {
+            Whereabouts::InLane(place) if !place.is_past && !self.target.policy.requires_sequence => {
+                Some((*place, event.past_id?))
+            }
+            _ => None,
+        };
+        Ok(added.iter().filter_map(displaced).collect())
     }
 }
 

@@ -146,8 +146,11 @@ impl RosterEditor {
         let of_new = self.link.lane_events(new, types.as_deref()).await?;
 
         let mut late = 0;
-        for (queued, other) in [(of_old, new), (of_new, old)] {
+        for (mut queued, other) in [(of_old, new), (of_new, old)] {
             let receipts = self.link.receipts(other, &Vec::from_iter(queued.iter().map(|(_, id)| *id))).await?;
+
+            // An event that the old name has too keeps its state from there, for example that it has stepped aside.
+            queued.retain(|(_, id)| other == new || receipts.get(id) != Some(&Receipt::Queued));
             late += count_late(queued.iter().map(|(lane, id)| (lane, receipts.get(id) == Some(&Receipt::Applied))));
         }
         Ok(late)
@@ -162,8 +165,7 @@ impl RosterEditor {
             // Both names must be paused for the move. If an operator has paused the old one, the new one inherits that
             // reason, so `resume` leaves it paused.
             self.link.create(new).await?;
-            let reason = self.pause_of(old).await?.map_or(Some(COMMAND_PAUSE_REASON.into()), |pause| pause.why);
-            self.set_paused(new, true, reason).await?;
+            self.set_paused(new, true, self.pause_reason(old).await?).await?;
             self.pause(old).await?;
 
             let types = self.types_of_both(old, new);
@@ -218,6 +220,11 @@ impl RosterEditor {
         Ok(())
     }
 
+    /// The number of events in a consumer's queue.
+    pub async fn queued(&self, name: &str) -> Result<u64, RequestError> {
+        Ok(self.link.queued(name, u32::MAX).await?)
+    }
+
     pub fn existing(&self, name: &str) -> Result<&StoredConsumer, RequestError> {
         self.roster.get(name).filter(|consumer| consumer.renamed_to.is_none()).ok_or_else(|| unknown(name))
     }
@@ -245,12 +252,17 @@ impl RosterEditor {
         Ok(())
     }
 
+    /// The reason for the pause of a consumer that takes this one's place.
+    pub(super) async fn pause_reason(&self, name: &str) -> Result<Option<String>, RequestError> {
+        Ok(self.pause_of(name).await?.map_or(Some(COMMAND_PAUSE_REASON.into()), |pause| pause.why))
+    }
+
     async fn pause_of(&self, name: &str) -> Result<Option<Pause>, RequestError> {
         let pauses = self.queue.including([name.to_owned()]).pauses().await?;
         Ok(pauses.into_iter().find(|pause| pause.stream == name))
     }
 
-    async fn set_paused(&self, name: &str, pauses: bool, why: Option<String>) -> Result<(), RequestError> {
+    pub(super) async fn set_paused(&self, name: &str, pauses: bool, why: Option<String>) -> Result<(), RequestError> {
         self.queue.set_paused(&PauseChange::new(name, pauses, &self.who, why)).await?;
         Ok(())
     }

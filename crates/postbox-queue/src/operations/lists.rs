@@ -75,6 +75,11 @@ impl RosterEditor {
     /// The declarations that add these names and take nothing away, and what the consumer then gets.
     pub async fn plan_add(&self, name: &str, added: &Lists) -> Result<(Vec<Options>, Lists), RequestError> {
         if let Some(new_name) = self.roster.get(name).and_then(|consumer| consumer.renamed_to.as_ref()) {
+            if new_name == name {
+                let problem = format!("consumer {name} was moved to another database");
+                return Err(RequestError::invalid(problem, "run this command with that database's file"));
+            }
+
             let hint = "rename it back, or remove the old name first";
             return Err(RequestError::invalid(format!("consumer {name} was renamed to {new_name}"), hint));
         }

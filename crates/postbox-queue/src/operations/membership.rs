@@ -1,12 +1,12 @@
-//! The changes that `postbox consumers` makes: adding, renaming and removing a consumer, and putting its history first.
+//! The changes that `postbox consumers` makes: adding, renaming and removing a consumer.
 
+use super::transfer::{INBOX, POLICY};
 use crate::database::link::Link;
 use crate::database::log::Operation;
 use crate::database::queue::{HAS_STEPPED_ASIDE, IN_LANE};
 use crate::roster::consumer::StoredConsumer;
 use crate::roster::declaration::Options;
 use crate::roster::recognition::Recognition;
-use crate::store::event::QueueEvent;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, join};
 use postbox_engine::SourceError;
@@ -18,8 +18,6 @@ const ACTION: &str = "change the consumer";
 /// How long a change waits for running handlers.
 const HANDLER_WAIT: Duration = Duration::from_secs(45);
 const HANDLER_POLL: Duration = Duration::from_millis(100);
-/// The ids that one backfill reserves, which exceeds the events in any outbox.
-const RESERVED_IDS: i64 = 1 << 36;
 
 impl Link {
     /// Calls `declare_consumer` with each of `declarations`. Without a record, it only tests whether the database accepts them.
@@ -154,12 +152,21 @@ impl Link {
         let mark_ignored = self.mark_ignored_sql(&name, &format!("queue WHERE {own_rows} AND state <> 'discarded'"));
 
         let mut statements = vec![unsubscribe, mark_ignored];
-        let tables = ["queue", "queue_lane", "queue_declaration"].into_iter().chain(self.pieces_table());
-        statements.extend(tables.map(|table| format!("DELETE FROM {schema}.{table} WHERE {own_rows}")));
-        statements.extend(self.relist_unhandled_sql(&name));
+        statements.extend(self.clear_sql(consumer));
+        statements.push(self.release_lease_sql(consumer));
         statements.push(queue.record_sql(record));
 
         self.exclusively(&[consumer], "TRUE", statements).await
+    }
+
+    /// Deletes a consumer's events and declarations.
+    pub(super) fn clear_sql(&self, consumer: &str) -> Vec<String> {
+        let schema = &self.queue.schema;
+        let own_rows = self.queue.consumers_sql(Some(consumer));
+
+        let tables = ["queue", "queue_lane", "queue_declaration", "queue_unhandled", "queue_outage"];
+        let tables = tables.into_iter().chain(self.pieces_table());
+        tables.map(|table| format!("DELETE FROM {schema}.{table} WHERE {own_rows}")).collect()
     }
 
     /// Moves all that `old` has to the record's consumer. Both must be paused. If the new name already has events, each
@@ -172,11 +179,16 @@ impl Link {
     ) -> Result<(), SourceError> {
         let consumers = [old, record.consumer];
         let has_wider_new = self.has_queued_more(record.consumer, old, types).await?;
+
+        // A role with only the queue's grants cannot read these rows, and so has no handler that writes them.
+        let has_positions = self.has_row("inbox_position", old, "TRUE").await;
+        let has_positions = has_positions.or_else(|error| if self.is_closed() { Err(error) } else { Ok(false) })?;
+
         let [old, new] = consumers.map(|name| self.queue.dialect.literal(name));
 
         let statements = [
             self.merge_events_sql(&old, &new, has_wider_new),
-            self.copy_inbox_sql(&old, &new),
+            self.copy_inbox_sql(&old, &new, has_positions),
             self.move_state_sql(&old, &new),
             self.rebuild_lanes_sql(&format!("consumer IN ({old}, {new})")),
             self.relist_unhandled_sql(&old),
@@ -191,7 +203,7 @@ impl Link {
     }
 
     /// Makes `queue_unhandled` agree with the events of the consumer `name`, a literal, after they have moved.
-    fn relist_unhandled_sql(&self, name: &str) -> Vec<String> {
+    pub(super) fn relist_unhandled_sql(&self, name: &str) -> Vec<String> {
         let schema = &self.queue.schema;
         vec![
             format!("DELETE FROM {schema}.queue_unhandled WHERE consumer = {name}"),
@@ -289,7 +301,7 @@ impl Link {
         ]
     }
 
-    fn copy_inbox_sql(&self, old: &str, new: &str) -> Vec<String> {
+    fn copy_inbox_sql(&self, old: &str, new: &str, has_positions: bool) -> Vec<String> {
         let schema = &self.queue.schema;
         let copy = |table: &str, columns: &str| {
             format!(
@@ -302,7 +314,8 @@ impl Link {
             )
         };
 
-        vec![copy("inbox", "event_id, accepted_at, digest"), copy("inbox_horizon", "forgotten_until")]
+        let tables = INBOX.iter().filter(|table| has_positions || table.name != "inbox_position");
+        tables.map(|table| copy(table.name, &table.names())).collect()
     }
 
     fn move_state_sql(&self, old: &str, new: &str) -> Vec<String> {
@@ -315,9 +328,8 @@ impl Link {
         let delete_replaced = |table: &str, key: &str| {
             format!("DELETE FROM {schema}.{table} WHERE consumer = {new} AND {key} IN {}", of_old(table, key))
         };
-        let policy = "attempts_max backoff_ms backoff_max_ms lease_ms dead_blocks refuses_commit event_types \
-            recognition id_field ids_changed_us";
-        let policy = policy.split(' ').map(|column| format!("{column} = {}", of_old("queue_consumer", column)));
+        let policy =
+            POLICY.columns.iter().map(|(column, _)| format!("{column} = {}", of_old("queue_consumer", column)));
 
         let mut statements = vec![
             format!(
@@ -362,6 +374,7 @@ impl Link {
         let keyed = [("queue_position", "lane"), ("queue_topic", "topic"), ("queue_declaration", "declarer")];
         let keyed = Vec::from_iter(keyed.into_iter().chain(self.pieces_table().map(|table| (table, "event_id"))));
         statements.extend(keyed.iter().map(|(table, key)| delete_replaced(table, key)));
+        statements.push(format!("DELETE FROM {schema}.queue_outage WHERE consumer IN ({old}, {new})"));
 
         let moved = keyed.iter().map(|(table, _)| *table).chain(["queue", "queue_ignored", "queue_applied"]);
         statements
@@ -369,49 +382,8 @@ impl Link {
         statements
     }
 
-    /// Reserves ids after those of the queued events, and before those of all later ones. Returns the first.
-    pub(crate) async fn reserve_ids(&self, consumer: &str) -> Result<i64, SourceError> {
-        let name = self.queue.dialect.literal(consumer);
-        let raise_last_id = format!(
-            "UPDATE {schema}.queue_receiver
-             SET last_id = last_id + {RESERVED_IDS}
-             WHERE consumer = {name}",
-            schema = self.queue.schema,
-        );
-
-        let rows = self.transaction(ACTION, vec![self.queue.lock_receiver_sql(&name), raise_last_id]).await?;
-        let missing = || refused(format!("consumer {consumer} has lost its rows; hint: run `postbox repair`"));
-        Ok(rows.first().ok_or_else(missing)?.int(0)? + 1)
-    }
-
-    /// Gives those of the events that wait in a paused consumer's lanes consecutive reserved ids, and so this order.
-    pub(crate) async fn reorder(
-        &self,
-        consumer: &str,
-        events: &[QueueEvent],
-        first_id: i64,
-    ) -> Result<(), SourceError> {
-        let queue = &self.queue;
-        let events = self.keep_lanes(consumer, events, false).await?;
-        let lanes = join(events.iter().map(|event| queue.uuid_sql(event.lane())), ",");
-        let own_lanes = format!("{} AND lane IN ({lanes})", queue.consumers_sql(Some(consumer)));
-
-        let event_ids = Vec::from_iter(events.iter().map(|event| queue.uuid_sql(event.event_id)));
-        let new_ids = event_ids.iter().zip(first_id..).map(|(event_id, id)| format!("WHEN {event_id} THEN {id}"));
-        let renumber = format!(
-            "UPDATE {schema}.queue
-             SET id = CASE event_id {new_ids} END
-             WHERE {own_lanes} AND {IN_LANE} AND event_id IN ({event_ids})",
-            schema = queue.schema,
-            new_ids = join(new_ids, " "),
-            event_ids = event_ids.join(","),
-        );
-
-        self.exclusively(&[consumer], &own_lanes, [vec![renumber], self.rebuild_lanes_sql(&own_lanes)].concat()).await
-    }
-
     /// The next worker blocks a lane whose first event is dead.
-    fn rebuild_lanes_sql(&self, condition: &str) -> Vec<String> {
+    pub(super) fn rebuild_lanes_sql(&self, condition: &str) -> Vec<String> {
         let schema = &self.queue.schema;
         let now = self.queue.now_sql();
         let add_lanes = format!(
@@ -429,9 +401,19 @@ impl Link {
         vec![format!("DELETE FROM {schema}.queue_lane WHERE {condition}"), add_lanes]
     }
 
+    /// Returns once no handler of a paused consumer runs.
+    pub(super) async fn wait_for_handlers(&self, consumer: &str) -> Result<(), SourceError> {
+        self.exclusively(&[consumer], "FALSE", vec!["SELECT 1".into()]).await
+    }
+
     /// Runs one transaction during which no event of these paused consumers arrives, or is leased. `lanes` is the
     /// condition for the lanes that it changes.
-    async fn exclusively(&self, consumers: &[&str], lanes: &str, statements: Vec<String>) -> Result<(), SourceError> {
+    pub(super) async fn exclusively(
+        &self,
+        consumers: &[&str],
+        lanes: &str,
+        statements: Vec<String>,
+    ) -> Result<(), SourceError> {
         let queue = &self.queue;
         let schema = &queue.schema;
         let own_rows = format!("consumer IN {}", queue.dialect.literals(consumers));
@@ -440,17 +422,27 @@ impl Link {
         for name in consumers.iter().map(|name| queue.dialect.literal(name)) {
             lock += &format!("{}; {};", queue.lock_receiver_sql(&name), queue.settle_sql(&name));
         }
-        // On PostgreSQL, workers do not lock the receiver's row, but they skip locked lanes.
-        if queue.dialect == Dialect::Postgres {
-            lock += &format!(
-                "SELECT count(*)
-                 FROM (SELECT FROM {schema}.queue_lane WHERE {own_rows} AND {lanes} ORDER BY lane FOR UPDATE) l;"
-            );
-        }
-        lock += &format!("SELECT count(*) FROM {schema}.queue_lease WHERE {own_rows}");
+
+        // On PostgreSQL, workers do not lock the receiver's row, but they skip locked lanes. A worker that is closing a lease may
+        // hold its lane and wait for this transaction, so the lanes are locked only if there is no lease.
+        let count_leases = format!("SELECT count(*) FROM {schema}.queue_lease WHERE {own_rows}");
+        let first_count = match queue.dialect {
+            Dialect::Postgres => format!(
+                "SELECT ({count_leases}), count(*)
+                 FROM (
+                   SELECT
+                   FROM {schema}.queue_lane
+                   WHERE {own_rows} AND {lanes} AND ({count_leases}) = 0
+                   ORDER BY lane
+                   FOR UPDATE
+                 ) l"
+            ),
+            Dialect::MySql => count_leases.clone(),
+        };
+        lock += &format!("{first_count}; {count_leases}");
 
         let deadline = Instant::now() + HANDLER_WAIT;
-        while self.query(ACTION, lock.clone()).await?.last().map(|leases| leases.int(0)).transpose()? != Some(0) {
+        while self.query(ACTION, lock.clone()).await?.iter().rev().take(2).any(|leases| leases.text(0) != "0") {
             self.query(ACTION, "COMMIT".into()).await?;
             if Instant::now() >= deadline {
                 return Err(refused("a handler is still running; hint: stop its worker, and repeat the command"));
@@ -483,7 +475,7 @@ impl Link {
     }
 
     /// Ends an `INSERT .. SELECT` that leaves the existing rows of this table as they are.
-    fn or_keep_sql(&self, table: &str) -> String {
+    pub(super) fn or_keep_sql(&self, table: &str) -> String {
         match self.queue.dialect {
             Dialect::Postgres => "ON CONFLICT DO NOTHING".into(),
             Dialect::MySql => format!("ON DUPLICATE KEY UPDATE {table}.consumer = {table}.consumer"),

@@ -4,7 +4,8 @@
 //! - `admin` serves the commands for events. `resolve` retries and discards events, `erase` erases them, and `pause` pauses a
 //!   consumer.
 //! - `editor` adds and removes consumers, `lists` changes their types and topics, and `backfill` delivers older events.
-//!   `membership` has the SQL for all three.
+//!   `membership` has the SQL for the first two, and `placement` that for a backfill.
+//! - `relocation` moves a consumer to another database, to which `transfer` copies its rows.
 
 pub(crate) mod admin;
 pub(crate) mod backfill;
@@ -15,8 +16,11 @@ pub(crate) mod lists;
 pub(crate) mod membership;
 pub(crate) mod monitoring;
 pub(crate) mod pause;
+pub(crate) mod placement;
 pub(crate) mod problems;
+pub(crate) mod relocation;
 pub(crate) mod repeats;
 pub(crate) mod resolve;
 pub(crate) mod status;
 pub(crate) mod trace;
+pub(crate) mod transfer;

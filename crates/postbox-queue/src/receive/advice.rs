@@ -86,7 +86,15 @@ pub fn waits(name: &str, older: &str) -> Advice {
     }
 }
 
+/// A consumer that was moved to another database has its own name as the new one.
 pub fn renamed(name: &str, new_name: &str) -> Advice {
+    if name == new_name {
+        return Advice {
+            problem: format!("consumer {name} was moved to another database, and gets no events here"),
+            hint: "run its workers on that database, and remove it from this service and its file".into(),
+        };
+    }
+
     Advice {
         problem: format!("consumer {name} was renamed to {new_name}, and gets no events under its old name"),
         hint: format!(

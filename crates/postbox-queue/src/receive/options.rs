@@ -8,7 +8,7 @@
 
 use crate::roster::additions::Additions;
 use crate::roster::consumer::{MAIN_STREAM, StoredConsumer, topic_matches};
-use crate::roster::declaration::{ATTEMPTS_MAX_DEFAULT, Names, Options};
+use crate::roster::declaration::{ATTEMPTS_MAX_DEFAULT, Names, Options, is_rate};
 use crate::roster::heartbeats::Unlisted;
 use crate::roster::recognition::Recognition;
 use crate::store::policy::Policy;
@@ -44,6 +44,8 @@ pub struct ConsumerOptions {
     dead: Option<Dead>,
     #[serde(deserialize_with = "some_duration")]
     lease: Option<Duration>,
+    #[serde(deserialize_with = "rate")]
+    rate: Option<String>,
     pub events_max: u64,
     #[serde(deserialize_with = "size")]
     pub event_bytes_max: usize,
@@ -80,6 +82,7 @@ impl Default for ConsumerOptions {
             order: Order::Arrival,
             dead: None,
             lease: None,
+            rate: None,
             events_max: 1_000_000,
             event_bytes_max: 16 << 20,
             batch_max: 4096,
@@ -200,6 +203,16 @@ fn some_duration<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Duration>,
     duration(from).map(Some)
 }
 
+fn rate<'de, D: Deserializer<'de>>(from: D) -> Result<Option<String>, D::Error> {
+    let text = String::deserialize(from)?;
+    if !is_rate(&text) {
+        let problem =
+            format!("rate must be a number of events and a unit, such as 14/s, 3000/m or 500/h, but is {text:?}");
+        return Err(D::Error::custom(problem));
+    }
+    Ok(Some(text))
+}
+
 /// A list, or one text with commas, which suits an environment variable.
 fn names<'de, D: Deserializer<'de>>(from: D) -> Result<Vec<String>, D::Error> {
     let all = postbox_input::de::comma_separated(from)?;
@@ -237,11 +250,19 @@ fn event_types<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Vec<String>>
         TypeNames::Text(text) => vec![text],
     };
 
-    let is_invalid = |name: &String| name.is_empty() || name.trim() != name || looks_like_pattern(name);
-    if types.is_empty() || types.iter().any(is_invalid) {
-        return Err(D::Error::custom("list each event type by its full name, or remove the key to get all types"));
+    let problem = |name: &String| match name {
+        _ if looks_like_pattern(name) => Some(format!("the event type {name:?} is a pattern")),
+        _ if name.is_empty() || name.trim() != name => {
+            Some(format!("the event type {name:?} is empty, or has a space at an end"))
+        }
+        _ => None,
+    };
+    match types.iter().find_map(problem).or(types.is_empty().then(|| "the list is empty".into())) {
+        Some(problem) => Err(D::Error::custom(format!(
+            "{problem}; list each event type by its full name, or remove the key to get all types"
+        ))),
+        None => Ok(Some(types)),
     }
-    Ok(Some(types))
 }
 
 /// Whether the name has a broker's wildcard. A consumer cannot list such an event type.
@@ -295,6 +316,7 @@ impl ConsumerOptions {
             ("backoff_max_ms", millis(self.retry.pause_max)),
             ("lease_ms", millis(self.lease)),
             ("dead_blocks", json!(self.dead.map(|dead| dead == Dead::Block))),
+            ("rate", json!(self.rate)),
         ];
         let policy = policy.into_iter().filter(|(_, value)| *value != Value::Null);
 

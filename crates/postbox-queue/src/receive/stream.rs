@@ -7,6 +7,7 @@ use postbox_engine::internal::Tenant;
 use postbox_engine::{Route, SourceError};
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -48,4 +49,6 @@ pub struct Outbox {
     /// The queue in the outbox's database.
     pub queue: Arc<Queue>,
     pub open_admin: OpenAdmin,
+    /// The folder to which retention copies expired events.
+    pub archive: Option<PathBuf>,
 }

@@ -129,7 +129,9 @@ pub fn targets(stream: &StreamOptions, source: Option<&str>, roster: &Roster) ->
     for (name, section) in stream.consumers_fed() {
         let is_in_file = section.provenance == Provenance::File && section.source.as_deref() == source;
         let target = Target::new(name, section, roster);
-        if is_in_file && targets.iter().all(|known| known.name != target.name) {
+        let is_moved = roster.get(&target.name).is_some_and(StoredConsumer::is_moved);
+
+        if is_in_file && !is_moved && targets.iter().all(|known| known.name != target.name) {
             targets.push(target);
         }
     }

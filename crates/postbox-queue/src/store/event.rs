@@ -29,6 +29,8 @@ pub(crate) struct QueueEvent {
     pub(crate) digest: Digest,
     /// Set if the message is a replay or was read before: when it was written, in microseconds since the Unix epoch.
     pub(crate) repeat_of: Option<i64>,
+    /// Its place in the queue, if a backfill has reserved one. A batch has that for all of its events, or for none.
+    pub(crate) past_id: Option<i64>,
 }
 
 /// What becomes of a message.

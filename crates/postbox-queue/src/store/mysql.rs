@@ -312,6 +312,7 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
     let mut rows = Vec::new();
     let mut heads = BTreeMap::new();
     for (event, id) in events.iter().zip(last_id + 1..) {
+        let id = event.past_id.unwrap_or(id);
         let lane = queue.uuid_sql(event.lane());
         let (state, error) = event.state(&writer.policy);
         if state == "ignored" {
@@ -328,6 +329,10 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
         .map(|event| format!("({}, {name}, utc_timestamp(), {})", queue.uuid_sql(event.event_id), event.digest.0));
     let mut statements = inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at, digest)"), accepted, "");
     statements.extend(inserts(&format!("{schema}.queue ({QUEUE_COLUMNS})"), rows.into_iter(), ""));
+
+    if let Some(first_id) = events.first().and_then(|event| event.past_id).filter(|_| !heads.is_empty()) {
+        statements.push(queue.lower_heads_sql(&name, &join(heads.keys(), ","), first_id, false));
+    }
 
     let lanes = heads.iter().map(|(lane, head)| format!("({name}, {lane}, {head}, utc_timestamp(6))"));
     let or_keep = " ON DUPLICATE KEY UPDATE head = head";
@@ -359,7 +364,7 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
 
 /// The columns that [`QueueRow::values_sql`] fills, in its order.
 const QUEUE_COLUMNS: &str = "consumer, lane, id, event_id, state, is_raw, received_at, aggregate_seq, schema_version, \
-    topic, event_type, aggregate_type, aggregate_id, content_type, headers, error, payload, digest";
+    topic, event_type, aggregate_type, aggregate_id, content_type, headers, error, payload, digest, last_outcome";
 
 /// A new row of the table `queue`. `consumer` and `lane` are SQL values.
 struct QueueRow<'a> {
@@ -390,7 +395,8 @@ impl QueueRow<'_> {
 
         format!(
             "({consumer}, {lane}, {id}, {event_id}, '{state}', {is_raw}, utc_timestamp(6), {aggregate_seq}, \
-             {schema_version}, {texts}, {error}, {payload}, {digest})",
+             {schema_version}, {texts}, {error}, {payload}, {digest}, {last_outcome})",
+            last_outcome = if event.past_id.is_some() { "'past'" } else { "NULL" },
             digest = event.digest.0,
             event_id = queue.uuid_sql(event.event_id),
             aggregate_seq = event.aggregate_seq.map_or("NULL".into(), |seq| seq.to_string()),

@@ -173,7 +173,7 @@ async fn enqueue(
     let sql = enqueue_sql(writer, part, !unlisted.is_empty(), uploaded);
 
     // `$3` counts the messages including repeats, for the count of duplicates. `state` returns the state and the error.
-    let parameters: [(&(dyn ToSql + Sync), Type); 18] = [
+    let parameters: [(&(dyn ToSql + Sync), Type); 19] = [
         (&writer.consumer, Type::TEXT),
         (&part.term.map(|term| term.to_string()), Type::TEXT),
         (&(part.events.len() as i32), Type::INT4),
@@ -192,6 +192,7 @@ async fn enqueue(
         (&column(&events, |event| if uploaded.is_some() { None } else { event.payload.as_deref() }), Type::BYTEA_ARRAY),
         (&column(&events, |event| event.digest.0), Type::INT8_ARRAY),
         (&column(&unlisted, |event| event.event_id.simple().to_string()), Type::TEXT_ARRAY),
+        (&Vec::from_iter(events.iter().filter_map(|event| event.past_id)), Type::INT8_ARRAY),
     ];
 
     let rows = cache.query(session, &sql, &parameters).await?;
@@ -201,6 +202,8 @@ async fn enqueue(
 /// Stores the checkpoint and the events atomically. It selects no row if the checkpoint is refused, and NULL if
 /// `queue_store` refuses the term.
 fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Option<u32>) -> String {
+    let is_past = part.events.first().is_some_and(|event| event.past_id.is_some());
+
     format!(
         "WITH admitted AS (
            {admission}
@@ -210,10 +213,12 @@ fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Op
              {payloads}, $17
            ) AS stored
            FROM admitted
+           {set_past_ids}
          )
          SELECT stored, {count_unlisted}
          FROM batch",
         admission = admission_sql(writer, part),
+        set_past_ids = if is_past { "WHERE set_config('postbox.past_ids', $19::text, true) <> ''" } else { "" },
         schema = writer.queue.schema,
         payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]")),
         count_unlisted = if has_unlisted { count_unlisted_sql(&writer.queue.schema) } else { "NULL".into() },

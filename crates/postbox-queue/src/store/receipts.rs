@@ -61,7 +61,7 @@ impl Link {
         self.find_in("queue_ignored", consumer, events).await
     }
 
-    async fn find_in(&self, table: &str, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
+    pub(crate) async fn find_in(&self, table: &str, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
         let queue = &self.queue;
 
         let mut found = Vec::new();

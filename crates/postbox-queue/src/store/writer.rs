@@ -80,7 +80,8 @@ impl Writer {
         self.link.transaction(action, statements).await
     }
 
-    /// The number of events that count towards the queue's limit, up to `limit`.
+    /// The number of events that count towards the queue's limit, up to `limit`. A queue with events from a backfill has
+    /// no limit, because telling those from the others would take a scan of all.
     pub(crate) async fn size(&self, limit: u64) -> Result<u64, SourceError> {
         let schema = &self.queue.schema;
         let name = self.name();
@@ -97,6 +98,17 @@ impl Writer {
              ) counted"
         );
 
-        Ok(self.query("count the queue", count_events).await?[0].int(0)?.unsigned_abs())
+        let size = self.query("count the queue", count_events).await?[0].int(0)?.unsigned_abs();
+        if size < limit {
+            return Ok(size);
+        }
+
+        let find_past = format!(
+            "SELECT 1
+             FROM {schema}.queue
+             WHERE consumer = {name} AND last_outcome = 'past' AND state IN ('new', 'suspect', 'early')
+             LIMIT 1"
+        );
+        Ok(if self.query("count the queue", find_past).await?.is_empty() { size } else { 0 })
     }
 }

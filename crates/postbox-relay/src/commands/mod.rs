@@ -38,3 +38,4 @@ pub(crate) mod verify;
 mod confirm;
 mod once;
 mod output;
+mod progress;

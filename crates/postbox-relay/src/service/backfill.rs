@@ -5,19 +5,27 @@ use super::membership::Membership;
 use super::operations::describe;
 use crate::config::MAIN_STREAM;
 use postbox_queue::internal::{Additions, BackfillPlan, BackfillRequest, Outbox, Provenance, Target, keeps_ids};
-use postbox_sources::admin::Filter;
+use postbox_sources::admin::{Filter, Progress};
 
 impl Membership<'_> {
-    pub(crate) async fn plan_backfill(&self, request: &BackfillRequest) -> Result<BackfillPlan, Error> {
+    pub(crate) async fn plan_backfill(
+        &self,
+        request: &BackfillRequest,
+        progress: Progress<'_>,
+    ) -> Result<BackfillPlan, Error> {
         let (outbox, target) = self.target(request)?;
-        Ok(self.editor.plan_backfill(request, &outbox, &target).await?)
+        Ok(self.editor.plan_backfill(request, &outbox, &target, progress).await?)
     }
 
     /// Returns what it has done, which may differ from the preview.
-    pub(crate) async fn backfill(&self, request: &BackfillRequest) -> Result<BackfillPlan, Error> {
+    pub(crate) async fn backfill(
+        &self,
+        request: &BackfillRequest,
+        progress: Progress<'_>,
+    ) -> Result<BackfillPlan, Error> {
         let (outbox, target) = self.target(request)?;
         let words = describe(&request.selection, &Filter::default());
-        Ok(self.editor.backfill(request, &outbox, &target, &words).await?)
+        Ok(self.editor.backfill(request, &outbox, &target, &words, progress).await?)
     }
 
     /// The outbox to read, and the consumer as it is after the request's declaration.
@@ -61,6 +69,14 @@ impl Membership<'_> {
         };
         target.policy.event_types = consumer.event_types();
         target.policy.additions = Additions::of(&consumer);
-        Ok((self.service.outbox(stream)?, target))
+
+        let outbox = self.service.outbox(stream)?;
+        if request.reads_archive && outbox.archive.is_none() {
+            return Err(Error::invalid(
+                "source.archive is not set",
+                "set it to the folder that the relays archive into",
+            ));
+        }
+        Ok((outbox, target))
     }
 }

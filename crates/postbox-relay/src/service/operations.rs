@@ -320,6 +320,7 @@ pub(super) fn describe(selection: &Selection, filter: &Filter) -> String {
 
     let time = |moment: Moment| match moment {
         Moment::Ago(age) => show_duration(age),
+        Moment::At(0) => "all".into(),
         Moment::At(micros) => jiff::Timestamp::from_microsecond(micros).map(|t| t.to_string()).unwrap_or_default(),
     };
     let error_flag = if matches!(filter.error, Some(ErrorMatch::Pattern(_))) { "error-pattern" } else { "error" };

@@ -42,6 +42,9 @@ pub(crate) fn parse_moment(text: &str, zone: &jiff::tz::TimeZone) -> Result<(Mom
         let note = format!("note: {text} begins at {day}");
         return Ok((Moment::At(day.as_microsecond()), Some(note)));
     }
+    if text.trim().eq_ignore_ascii_case("all") {
+        return Ok((Moment::At(0), None));
+    }
     if text.trim().eq_ignore_ascii_case("now") {
         return Ok((Moment::Ago(std::time::Duration::ZERO), None));
     }

@@ -4,6 +4,8 @@
 //! erasure changes a finished file.
 
 pub(crate) mod erase;
+#[cfg(feature = "postgres")]
+pub(crate) mod in_order;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
@@ -93,21 +95,25 @@ impl ArchiveBatch {
         Ok(())
     }
 
-    /// Commits the batch. After this returns, the archived events survive a crash.
-    pub(crate) fn end(mut self) -> Result<(), SourceError> {
-        self.commit_files().map_err(|error| failed(&self.folder, error))?;
-        failpoint::pass(Failpoint::Archiving)
+    /// Commits the batch. After this returns, the archived events survive a crash. Returns each file's path within the archive.
+    pub(crate) fn end(mut self) -> Result<Vec<String>, SourceError> {
+        let paths = self.commit_files().map_err(|error| failed(&self.folder, error))?;
+
+        failpoint::pass(Failpoint::Archiving)?;
+        Ok(paths)
     }
 
     /// Syncs and renames the files. A file stays in the list until it is renamed, so that `drop` removes it after an error.
-    fn commit_files(&mut self) -> io::Result<()> {
+    fn commit_files(&mut self) -> io::Result<Vec<String>> {
         self.close()?;
 
+        let mut paths = Vec::new();
         while let Some((file, month)) = self.files.last() {
-            commit_file(file, &self.folder.join(month), &self.name)?;
+            let name = commit_file(file, &self.folder.join(month), &self.name)?;
+            paths.push(format!("{month}/{name}"));
             self.files.pop();
         }
-        Ok(())
+        Ok(paths)
     }
 }
 
@@ -138,11 +144,12 @@ fn sanitize(name: &str) -> String {
 
 /// Gives a temporary file its final name, or removes it if an identical file exists. That happens after a crash between
 /// archiving and deleting.
-/// If a different file has the name, the suffixes `-2`, `-3` and so on are tried.
-fn commit_file(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
-    for number in 1.. {
-        let suffix = if number == 1 { String::new() } else { format!("-{number}") };
-        let target = folder.join(format!("{name}{suffix}.jsonl.gz"));
+/// If a different file has the name, the suffixes `-2`, `-3` and so on are tried. Returns the final name.
+fn commit_file(file: &Path, folder: &Path, prefix: &str) -> io::Result<String> {
+    let mut name = format!("{prefix}.jsonl.gz");
+
+    for number in 2.. {
+        let target = folder.join(&name);
         if !target.exists() {
             fs::rename(file, &target)?;
             break;
@@ -151,13 +158,14 @@ fn commit_file(file: &Path, folder: &Path, name: &str) -> io::Result<()> {
             fs::remove_file(file)?;
             break;
         }
+        name = format!("{prefix}-{number}.jsonl.gz");
     }
 
     // Best effort: network file systems often cannot sync directories.
     for folder in [Some(folder), folder.parent()].into_iter().flatten() {
         let _ = File::open(folder).and_then(|folder| folder.sync_all());
     }
-    Ok(())
+    Ok(name)
 }
 
 fn same_content(one: &Path, other: &Path) -> io::Result<bool> {
@@ -281,7 +289,7 @@ mod tests {
         for (month, line) in lines {
             portion.append(month, format!("{line}\n").as_bytes())?;
         }
-        portion.end()
+        portion.end().map(drop)
     }
 
     /// The relative path and the text of each archive file.
@@ -323,7 +331,7 @@ mod tests {
         for line in ["1", "2"] {
             both.iter_mut().for_each(|portion| portion.append("2026-11", format!("{line}\n").as_bytes()).unwrap());
         }
-        both.into_iter().for_each(|portion| portion.end().unwrap());
+        both.into_iter().for_each(|portion| drop(portion.end().unwrap()));
         assert_eq!(files(folder.path()), [("2026-11/one.jsonl.gz".to_owned(), "1\n2\n".to_owned())]);
     }
 

@@ -213,7 +213,7 @@ impl Maintenance {
         }
         has_more |= self.delete_finished_held_rows(&connection, before(retention)).await?;
         if let Some(condition) = self.mapping.expired_condition(before(extension))? {
-            has_more |= self.delete_published_rows(&connection, &condition).await?;
+            has_more |= self.delete_published_rows(&connection, &condition, retention).await?;
         }
 
         self.connection = Some(connection);
@@ -262,7 +262,12 @@ impl Maintenance {
         Ok(rows.len() == EXPIRED_MAX)
     }
 
-    async fn delete_published_rows(&self, connection: &Connection, expired: &str) -> Result<bool, SourceError> {
+    async fn delete_published_rows(
+        &self,
+        connection: &Connection,
+        expired: &str,
+        period: Duration,
+    ) -> Result<bool, SourceError> {
         const ACTION: &str = "delete published rows";
 
         let mapping = &self.mapping;
@@ -276,6 +281,10 @@ impl Maintenance {
             table = mapping.name,
         );
         let keys: Vec<String> = connection.query(ACTION, list_deletable).await?.iter().map(|row| row.text(0)).collect();
+
+        if mapping.table.is_own && !keys.is_empty() {
+            retention::record_removal(connection, &mapping.table, period).await?;
+        }
 
         // A missing privilege on the locks must not keep expired events.
         let mut locks_deleted = Ok(());

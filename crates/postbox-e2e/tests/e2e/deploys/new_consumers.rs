@@ -9,6 +9,7 @@ use crate::support::site::{Server, on_all_servers};
 on_all_servers! {
     a_rename_in_a_rolling_deploy_needs_one_command
     a_rename_after_a_stop_needs_one_command_even_in_the_first_hour
+    a_rename_beside_events_that_have_stepped_aside_needs_one_command
     the_hint_names_the_closest_of_two_older_consumers
     a_rename_behind_a_broker_reads_no_history
     a_rename_before_the_first_message_reports_no_gap
@@ -63,6 +64,28 @@ fn a_rename_after_a_stop_needs_one_command_even_in_the_first_hour(server: Server
 
     site.follow(&wait_for_question(&site), WAITS, "");
     site.wait_for_effects("placed paid placed");
+}
+
+fn a_rename_beside_events_that_have_stepped_aside_needs_one_command(server: Server) {
+    let (site, _relay, wider) = site_with_billing(server);
+    drop(wider);
+    let billing = Program::new("billing", &["placed"]).start(&site);
+    site.pass_an_hour();
+
+    // Both names get the events. The old one has no handler for `paid`, and applies the event behind it.
+    let _renamed = Program::new("billing_", &["placed", "paid"]).start(&site);
+    let question = wait_for_question(&site);
+    site.deliver("paid placed");
+    until("the event has stepped aside", || {
+        site.pass_a_month();
+        site.number("SELECT count(*) FROM effect") == 2
+    });
+    drop(billing);
+
+    site.follow(&question, WAITS, "");
+    site.wait_for_sql("SELECT count(*) FROM postbox.queue_event WHERE state = 'dead'", "1");
+    site.retry_late_events("billing_");
+    site.wait_for_effects("placed placed paid");
 }
 
 fn the_hint_names_the_closest_of_two_older_consumers(server: Server) {

@@ -157,8 +157,10 @@ fn full_tier_the_python_tutorial_bills_each_order_once() {
 
 pub(crate) fn tutorial_bills_each_order_once(edition: &Edition) {
     let tutorial = edition.page(TUTORIAL);
+    let blocks = listings(tutorial, "sh");
+    let (blocks, moving) = blocks.split_at(12);
     let [_install, library, tables, run, place, kill, invoices, inspect, dashboard, _server, restart, place_last] =
-        listings(tutorial, "sh")[..]
+        *blocks
     else {
         panic!("unexpected number of shell blocks")
     };
@@ -211,4 +213,21 @@ pub(crate) fn tutorial_bills_each_order_once(edition: &Edition) {
     let entries: usize = tokio::runtime::Runtime::new().unwrap().block_on(broker.run("XLEN order")).unwrap();
     assert_eq!(entries, 1);
     assert_eq!(terminal.sql("SELECT order_id FROM invoices ORDER BY 1"), [["1"], ["2"], ["3"]]);
+
+    // The last release's tutorial ends here.
+    let [move_billing, relay, run_billing] = *moving else { return assert!(moving.is_empty()) };
+
+    let database = format!("{}_billing", terminal.database);
+    let url = format!("{}@127.0.0.1:{}/{database}", terminal.database, terminal.postgres().port());
+    let billing = listings(tutorial, "toml")[1].replace("redis://localhost", &redis::url(broker.port));
+    terminal.write("billing.toml", &billing.replace("shop@localhost/tutorial_billing", &url));
+    in_second_terminal(&move_billing.replace("DATABASE tutorial_billing", &format!("DATABASE {database}")));
+
+    terminal.write("postbox.toml", config.split("[receive.billing]").next().unwrap());
+    let _running = [relay, run_billing].map(|command| terminal.start(&format!("{environment}{command}")));
+    in_second_terminal("python place.py 4 40");
+
+    let billing = Site::existing(&database);
+    billing.wait_for_sql("SELECT max(order_id) FROM invoices", "4");
+    assert_eq!(billing.sql("SELECT order_id FROM invoices ORDER BY 1"), [["1"], ["2"], ["3"], ["4"]]);
 }

@@ -88,12 +88,12 @@ impl Store {
         Ok((!has_capacity).then(|| full_message(&self.consumer, self.settings.events_max)))
     }
 
-    /// Returns the consumer's current name and policy, and fails if the consumer was renamed.
+    /// Returns the consumer's current name and policy, and fails if the consumer was renamed or moved.
     ///
     /// Only a receiver with the new name reads for a renamed consumer, because the name is also its broker's group.
     fn target(&self, roster: &Roster) -> Result<Target, SourceError> {
         let target = Target::new(&self.consumer, &self.settings, roster);
-        if target.name != self.consumer {
+        if roster.get(&self.consumer).is_some_and(|stored| stored.renamed_to.is_some()) {
             let message = advice::renamed(&self.consumer, &target.name).to_string();
             return Err(SourceError::new(SourceErrorKind::Refused, message));
         }

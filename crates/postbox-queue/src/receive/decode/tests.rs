@@ -105,6 +105,7 @@ fn every_envelope_gives_the_same_event() {
                 // The inbox uses this hash to tell a duplicate from another event with the same id.
                 digest: Digest::new("order.placed", "büro", "42"),
                 repeat_of: None,
+                past_id: None,
             };
             assert_eq!(event, expected, "{envelope}");
         }

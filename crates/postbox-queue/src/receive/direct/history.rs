@@ -4,7 +4,8 @@
 //! what one process has stored about a consumer. It `is_configured` if it comes from a file or from `--consumer`. The inbox
 //! is the table of event ids by which a consumer drops duplicates.
 
-use crate::database::link::Link;
+use super::due_order::DueOrder;
+use crate::database::link::{Link, PAGE_SHRINK_FACTOR};
 use crate::receive::decode::is_heartbeat;
 use crate::receive::stream::{Outbox, StreamOptions};
 use crate::receive::targets::Target;
@@ -17,7 +18,7 @@ use crate::store::receipts::Receipt;
 use crate::store::writer::Writer;
 use postbox_db::internal::admin::Admin;
 use postbox_db::internal::admin::acts::{Moment, Selection};
-use postbox_engine::{Event, Route, SourceError, SourceErrorKind};
+use postbox_engine::{Event, Message, Route, SourceError, SourceErrorKind};
 use std::collections::{HashMap, HashSet};
 use std::hash::Hash;
 use std::sync::Arc;
@@ -30,27 +31,22 @@ const PAGE_EVENTS: usize = 500;
 /// margin covers the difference. A wider one would deliver more events from before the declaration.
 const COMMIT_MARGIN_US: i64 = 1_000_000;
 
-/// A page whose payloads are too large together is divided by this, so that few queries find a size that fits.
-const PAGE_SHRINK_FACTOR: usize = 8;
-
 /// The events are routed as for their first delivery, without the mark of a replay.
 const IS_REPLAY: bool = false;
 
 /// A published event, without its content.
 #[derive(Clone, Copy)]
-pub(crate) struct Entry {
+struct Entry {
     /// The id by which consumers know it.
-    pub(crate) id: Uuid,
+    id: Uuid,
     /// A hash of its aggregate.
-    pub(crate) key: u64,
+    key: u64,
     /// In microseconds since the Unix epoch.
-    pub(crate) written_at: i64,
+    written_at: i64,
     /// When it was written or, if it is one of the given timers, when it was due.
     counts_from: i64,
-    /// The consumer cannot have applied it before this time.
-    pub(crate) wanted_since: i64,
     /// Whether the consumer lists its type.
-    pub(crate) is_listed: bool,
+    is_listed: bool,
     is_delayed: bool,
     row_id: i64,
     /// The event's id in the outbox, which differs from `id` for some tenants.
@@ -71,7 +67,7 @@ pub struct Owed {
 pub struct History {
     pub(super) stream: Arc<StreamOptions>,
     route: Route,
-    admin: Arc<dyn Admin>,
+    pub(super) admin: Arc<dyn Admin>,
     /// The connection to the outbox's database.
     pub(crate) link: Arc<Link>,
 }
@@ -84,19 +80,53 @@ impl History {
         Ok(History { stream: outbox.stream.clone(), route: outbox.route.clone(), admin, link })
     }
 
+    pub(super) async fn has_run(&self) -> Result<bool, SourceError> {
+        Ok(self.admin.poll_status().await?.iter().any(|shard| shard.stream == self.stream.name))
+    }
+
+    /// The event as the consumer would have got it, or `None` if it has another topic or type.
+    pub(crate) fn decode(&self, event: &Event, target: &Target) -> Result<Option<QueueEvent>, SourceError> {
+        if !is_listed(target, event) || is_heartbeat(event.aggregate_type(), event.event_type()) {
+            return Ok(None);
+        }
+
+        let message = self.message(event)?.filter(|message| target.wants(message));
+        Ok(message.map(|message| target.decode(&message)))
+    }
+
+    fn message(&self, event: &Event) -> Result<Option<Message>, SourceError> {
+        self.route.message(event, IS_REPLAY).map_err(|error| {
+            let id = Uuid::from_bytes(event.event_id());
+            SourceError::new(SourceErrorKind::Refused, format!("cannot route the past event {id}: {error}"))
+        })
+    }
+
+    /// Fails unless the outbox alone has every event from the consumer's last arrival on, so that [`History::owed`] finds all.
+    pub(crate) async fn require_retained(&self, consumer: &StoredConsumer, now: i64) -> Result<(), SourceError> {
+        let queue = &self.link.queue;
+        let read_last = format!(
+            "SELECT {accepted_at}
+             FROM {schema}.inbox
+             WHERE {own_rows}",
+            accepted_at = queue.dialect.micros("max(accepted_at)"),
+            schema = queue.schema,
+            own_rows = queue.consumers_sql(Some(&consumer.name)),
+        );
+        let received_at = self.link.query("find the last arrival", read_last).await?[0].micros(0)?;
+        let declared_at = consumer.declarations.iter().map(|declaration| declaration.first_at).min();
+
+        self.link.require_history(received_at.max(declared_at).unwrap_or_default(), now, 0, None).await
+    }
+
     /// The selected events that have the consumer's topics, in the order of their delivery. `selects` gets each one's
     /// topic and time. That is the time in `timers` for the events that it has.
-    pub(crate) async fn list(
+    async fn list(
         &self,
         target: &Target,
         selection: &Selection,
         timers: &HashMap<Uuid, i64>,
         selects: impl Fn(&str, i64) -> bool + Sync,
     ) -> Result<Vec<Entry>, SourceError> {
-        // Sequence order needs every number, whatever its event's type.
-        let types = target.policy.event_types.as_ref().filter(|_| !target.policy.requires_sequence);
-        let additions = self.link.confirm_additions(&target.name, &target.policy.additions).await?;
-
         let mut entries = Vec::new();
         let mut visit = |event: &Event, written_at: Option<i64>| {
             let Ok(Some(message)) = self.route.message(event, IS_REPLAY) else { return };
@@ -111,8 +141,7 @@ impl History {
                     key: event.key(),
                     written_at,
                     counts_from,
-                    wanted_since: additions.wanted_since(&message.destination, event.event_type()),
-                    is_listed: types.is_none_or(|types| types.iter().any(|name| name == event.event_type())),
+                    is_listed: is_listed(target, event),
                     is_delayed: false,
                     row_id: event.id(),
                     outbox_event_id: Uuid::from_bytes(event.event_id()),
@@ -121,7 +150,7 @@ impl History {
         };
 
         // A stream that has never run has published nothing.
-        if self.admin.poll_status().await?.iter().any(|shard| shard.stream == self.stream.name) {
+        if self.has_run().await? {
             self.admin.scan(&self.stream.name, selection, &mut visit).await?;
         }
 
@@ -133,11 +162,7 @@ impl History {
     }
 
     /// Takes some entries from the front, and returns their events. Those that retention has removed are left out.
-    pub(crate) async fn next_page(
-        &self,
-        entries: &mut &[Entry],
-        target: &Target,
-    ) -> Result<Vec<QueueEvent>, SourceError> {
+    async fn next_page(&self, entries: &mut &[Entry], target: &Target) -> Result<Vec<QueueEvent>, SourceError> {
         let mut ids =
             Vec::from_iter(entries.iter().take(PAGE_EVENTS).map(|entry| (entry.row_id, entry.outbox_event_id)));
         let events = loop {
@@ -150,11 +175,7 @@ impl History {
 
         let mut decoded = Vec::new();
         for event in &events {
-            let message = self.route.message(event, IS_REPLAY).map_err(|error| {
-                let id = Uuid::from_bytes(event.event_id());
-                SourceError::new(SourceErrorKind::Refused, format!("cannot route the past event {id}: {error}"))
-            })?;
-            decoded.extend(message.map(|message| target.decode(&message)));
+            decoded.extend(self.message(event)?.map(|message| target.decode(&message)));
         }
         Ok(decoded)
     }
@@ -213,25 +234,23 @@ impl History {
     }
 }
 
-/// Moves each delayed event behind the events of its aggregate that were written before it was due, as the relay did.
+/// Sequence order needs every number, whatever its event's type.
+fn is_listed(target: &Target, event: &Event) -> bool {
+    let types = target.policy.event_types.as_ref().filter(|_| !target.policy.requires_sequence);
+
+    types.is_none_or(|types| types.iter().any(|name| name == event.event_type()))
+}
+
 fn in_due_order(entries: Vec<Entry>, due_times: &HashMap<Uuid, i64>) -> Vec<Entry> {
-    if due_times.is_empty() {
-        return entries;
+    let mut order = DueOrder::new();
+
+    for entry in entries {
+        let due_at = due_times.get(&entry.outbox_event_id).copied();
+        order.push(Entry { is_delayed: due_at.is_some(), ..entry }, entry.key, entry.written_at, due_at);
     }
 
-    // A time of writing is not the time of the commit, so it must not move an event ahead of an earlier one.
-    let mut latest = HashMap::new();
-    let mut timed = Vec::new();
-    for mut entry in entries {
-        entry.is_delayed = due_times.contains_key(&entry.outbox_event_id);
-
-        let time = latest.entry(entry.key).or_insert(entry.written_at);
-        *time = entry.written_at.max(*time);
-        timed.push((due_times.get(&entry.outbox_event_id).map_or(*time, |due| *due.max(time)), entry));
-    }
-
-    timed.sort_by_key(|(time, _)| *time);
-    timed.into_iter().map(|(_, entry)| entry).collect()
+    order.release_until(i64::MAX);
+    order.ready
 }
 
 /// How many events would come after a newer one of their aggregate. Each item has an event's aggregate, and whether the
@@ -251,7 +270,7 @@ pub(crate) fn count_late<K: Eq + Hash>(events: impl DoubleEndedIterator<Item = (
 }
 
 /// Adds past events to a consumer's queue, whatever its size.
-pub(crate) async fn store(link: &Arc<Link>, target: &Target, events: &[QueueEvent]) -> Result<(), SourceError> {
+async fn store(link: &Arc<Link>, target: &Target, events: &[QueueEvent]) -> Result<(), SourceError> {
     // The write depends on no unchanged roster, no receiver's lease and no position in a broker.
     let writer = Writer::open(link, &target.name, &Policy { guard: None, ..target.policy.clone() }).await?;
     if Box::pin(writer.store(None, None, events)).await? {

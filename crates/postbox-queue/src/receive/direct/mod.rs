@@ -2,10 +2,15 @@
 //!
 //! The `sink` stores each batch, and `printing` also prints it. When a relay takes the stream over, the `handover` first
 //! delivers the events that the consumers have missed, which `history` finds in the `outbox`. The `upkeep` runs beside them.
+//!
+//! For a backfill, `past` reads the archive and the outbox together, unless `gaps` finds that events are missing.
 
+mod due_order;
+mod gaps;
 pub(crate) mod handover;
 pub(crate) mod history;
 pub(crate) mod outbox;
+pub(crate) mod past;
 mod printing;
 mod sink;
 pub(crate) mod upkeep;

@@ -7,6 +7,7 @@ use crate::database::link::Link;
 use crate::database::log::Operation;
 use crate::roster::consumer::MAIN_STREAM;
 use crate::store::receipts::IDS_PER_QUERY;
+use postbox_db::internal::admin::history::PastEvent;
 use postbox_db::internal::admin::leases::relay_of_postgres_owner;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, Row, join};
@@ -126,21 +127,7 @@ impl Link {
 
     /// The retained events among these, in the order given. `None` if there are several, and they are too large together.
     pub(crate) async fn outbox_events(&self, events: &[(i64, Uuid)]) -> Result<Option<Vec<Event>>, SourceError> {
-        let queue = &self.queue;
-        let payload = match queue.dialect {
-            Dialect::Postgres => "encode(coalesce(payload_binary, convert_to(payload::text, 'UTF8')), 'base64')",
-            Dialect::MySql => "coalesce(payload_binary, CAST(payload AS binary))",
-        };
-        let is_selected = self.outbox_rows_sql(events);
-
-        let read_events = format!(
-            "SELECT id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
-               content_type, headers, destination, {created_at}, {payload}
-             FROM {schema}.outbox
-             WHERE {is_selected}",
-            created_at = queue.dialect.micros("created_at"),
-            schema = queue.schema,
-        );
+        let read_events = self.read_outbox_sql(&self.outbox_rows_sql(events));
 
         let (found, _) = self.connection.query_within("read past events", read_events, PAGE_BYTES_MAX, true).await?;
         let Some(rows) = found else { return Ok(None) };
@@ -151,6 +138,31 @@ impl Link {
             (position, event.id())
         });
         Ok(Some(found))
+    }
+
+    /// Selects the outbox's rows that meet a condition, for [`Link::past_event`].
+    pub(super) fn read_outbox_sql(&self, condition: &str) -> String {
+        let queue = &self.queue;
+        let payload = match queue.dialect {
+            Dialect::Postgres => "encode(coalesce(payload_binary, convert_to(payload::text, 'UTF8')), 'base64')",
+            Dialect::MySql => "coalesce(payload_binary, CAST(payload AS binary))",
+        };
+
+        format!(
+            "SELECT id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
+               content_type, headers, destination, {created_at}, {payload},
+               CASE WHEN available_at > created_at THEN {available_at} END
+             FROM {schema}.outbox
+             WHERE {condition}",
+            created_at = queue.dialect.micros("created_at"),
+            available_at = queue.dialect.micros("available_at"),
+            schema = queue.schema,
+        )
+    }
+
+    /// The row does not say whether its event is published.
+    pub(super) fn past_event(&self, row: &Row) -> Result<PastEvent, SourceError> {
+        Ok(PastEvent { event: self.outbox_event(row)?, due_at: row.micros(12)?, is_published: false })
     }
 
     /// The due times of the delayed events that were written before `since`, and have become due since then. Also returns

@@ -5,6 +5,7 @@
 //! broker.
 
 use super::{Add, Backfill, Change, Past, Remove, Rename, Selected, Set, TakeBack};
+use crate::commands::progress;
 use crate::failure::Failure;
 use crate::service::{Membership, Service};
 use crate::{console, identity};
@@ -12,16 +13,16 @@ use postbox_queue::internal::advice::lateness;
 use postbox_queue::internal::{BackfillRequest, Lists};
 use postbox_sources::acts::Selection;
 
-const START_AGAIN: &str =
-    "clear its data, and start it under a new name with `postbox consumers add NAME --since TIME`";
+pub(in crate::commands) const START_AGAIN: &str =
+    "clear its data, and start it under a new name with `postbox consumers add NAME --since all`";
 
 impl Change {
-    async fn open<'a>(&self, service: &'a Service, consumers: &[&str]) -> Result<Membership<'a>, Failure> {
+    pub(super) async fn open<'a>(&self, service: &'a Service, consumers: &[&str]) -> Result<Membership<'a>, Failure> {
         Ok(service.membership(self.source.as_deref(), consumers, identity::operator(), self.why.clone()).await?)
     }
 
     /// Returns false for a dry run.
-    async fn is_approved(&self, membership: &mut Membership<'_>, preview: &str) -> Result<bool, Failure> {
+    pub(super) async fn is_approved(&self, membership: &mut Membership<'_>, preview: &str) -> Result<bool, Failure> {
         let preview = membership.database.label(preview);
         if self.dry_run {
             console::notice(&preview);
@@ -43,7 +44,12 @@ impl Selected {
 }
 
 /// The rule for events that would come after newer ones: they need the operator's consent. `otherwise` ends the hint.
-fn require_order(consumer: &str, late: usize, allows_late: bool, otherwise: &str) -> Result<(), Failure> {
+pub(in crate::commands) fn require_order(
+    consumer: &str,
+    late: usize,
+    allows_late: bool,
+    otherwise: &str,
+) -> Result<(), Failure> {
     if late > 0 && !allows_late {
         return Err(Failure::failed(format!("nothing was changed: {}", lateness(consumer, late)))
             .remedy(format!("if its handlers tolerate that, add --allow-late; otherwise {otherwise}")));
@@ -98,6 +104,7 @@ impl Past {
             // Events whose ids may have expired from the inbox are left out, with a warning.
             allows_repeats: false,
             only_ignored: false,
+            reads_archive: false,
         }
     }
 }
@@ -115,7 +122,7 @@ async fn run_backfill(
         return Err(Failure::usage("--since is in the future").remedy("check its time zone"));
     }
 
-    let plan = Box::pin(membership.plan_backfill(request)).await?;
+    let plan = Box::pin(membership.plan_backfill(request, &mut progress::reporter("counted events", None))).await?;
     if let Some(warning) = plan.left_out(name) {
         console::warning(&warning);
     }
@@ -125,14 +132,15 @@ async fn run_backfill(
     let allows_late = past.allow_late || request.only_ignored;
     require_order(name, plan.late, allows_late, START_AGAIN)?;
 
-    let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing.len());
+    let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing);
     if change.is_approved(&mut membership, &preview).await? {
-        let done = Box::pin(membership.backfill(request)).await?;
+        let done = Box::pin(membership.backfill(request, &mut progress::reporter("queued events", Some(plan.missing))))
+            .await?;
         // Workers may have applied newer events since the preview.
         if done.late > plan.late {
             console::warning(&lateness(name, done.late));
         }
-        console::notice(&format!("done: queued {} events", done.missing.len()));
+        console::notice(&format!("done: queued {} events", done.missing));
     }
     Ok(())
 }

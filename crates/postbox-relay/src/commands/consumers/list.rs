@@ -51,7 +51,7 @@ fn object(source: Option<&str>, consumer: &StoredConsumer) -> Value {
         "source": source,
         "consumer": consumer.name,
         "state": state(consumer),
-        "renamed_to": consumer.renamed_to,
+        "renamed_to": consumer.renamed_to.as_ref().filter(|_| !consumer.is_moved()),
         "may_replace": consumer.may_replace,
         "from": origin(consumer),
         "topics": topics(consumer),
@@ -64,7 +64,9 @@ fn object(source: Option<&str>, consumer: &StoredConsumer) -> Value {
 fn row(name: String, consumer: &StoredConsumer) -> Vec<String> {
     if let Some(new_name) = &consumer.renamed_to {
         // The five columns after STATE do not apply.
-        return [vec![name, format!("renamed to {new_name}")], vec!["-".into(); 5]].concat();
+        let state =
+            if consumer.is_moved() { "moved to another database".into() } else { format!("renamed to {new_name}") };
+        return [vec![name, state], vec!["-".into(); 5]].concat();
     }
 
     let or_all = |names: Option<Vec<String>>| names.map_or("all".into(), |names| names.join(", "));
@@ -93,6 +95,7 @@ fn attempts(consumer: &StoredConsumer) -> String {
 
 fn state(consumer: &StoredConsumer) -> &'static str {
     match consumer.renamed_to {
+        Some(_) if consumer.is_moved() => "moved",
         Some(_) => "renamed",
         None if consumer.may_replace.is_some() => "waiting",
         // A live process declares the consumer, or works for it.

@@ -1,7 +1,9 @@
-//! `postbox consumers`: its arguments. `list` prints the stored consumers, and `change` runs the other subcommands.
+//! `postbox consumers`: its arguments. `list` prints the stored consumers, `relocate` moves one, and `change`
+//! runs the other subcommands.
 
-mod change;
+pub(super) mod change;
 mod list;
+mod relocate;
 
 use super::confirm::Confirm;
 use super::events::selection::moment;
@@ -9,6 +11,7 @@ use super::output::Format;
 use crate::failure::Failure;
 use crate::service::Service;
 use postbox_sources::acts::Moment;
+use std::path::PathBuf;
 
 #[derive(Clone, Debug, clap::Args)]
 #[command(
@@ -37,12 +40,13 @@ enum Command {
     List(Format),
     /// Declare a consumer or add to its types and topics, and optionally give it past events first
     #[command(after_help = "\
-Run this before the consumer's first worker starts. With --since, it gets the outbox's events from that time on, in
-order, and no other consumer gets them again.
+Run this before the consumer's first worker starts. With --since, it gets the events from that time on, in order, from
+the archive and the outbox. No other consumer gets them again. The command refuses if some of them are gone.
 
 Examples:
   postbox consumers add mail --type order.paid --type order.refunded
-  postbox consumers add search --since 7d --yes")]
+  postbox consumers add search --since 7d --yes
+  postbox consumers add search --since all")]
     Add(Add),
     /// Give an existing consumer the past events that it lacks
     #[command(after_help = "\
@@ -63,6 +67,16 @@ effects, unless you add --allow-late.
 Examples:
   postbox consumers rename billing invoicing")]
     Rename(Rename),
+    /// Move a consumer to its own database, behind a broker
+    #[command(after_help = "\
+Run this with the present service's configuration, once a stream sends the events to the broker, and before the new service
+starts. The file of --to needs source.url and the table [receive.NAME]. The consumer keeps its queue, its inbox and its policy,
+and each event has one effect. If the command is interrupted, repeat it.
+
+Examples:
+  postbox setup --config billing.toml
+  postbox consumers move billing --to billing.toml")]
+    Move(Relocate),
     /// Remove some of a consumer's types or topics, or the whole consumer with its queue
     #[command(after_help = "\
 Run this after the deploy, because a process that starts declares its consumer and its types again.
@@ -127,6 +141,17 @@ struct Rename {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+struct Relocate {
+    /// The consumer's name
+    name: String,
+    /// The configuration of the service that runs the consumer from now on
+    #[arg(long, value_name = "FILE")]
+    to: PathBuf,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
 struct Remove {
     /// The consumer's name
     name: String,
@@ -168,7 +193,7 @@ struct Selected {
 
 #[derive(Clone, Debug, clap::Args)]
 struct Past {
-    /// Deliver the events written at or after: 2h (ago), 2026-12-17 (local time), or 2026-12-17T09:00:00Z
+    /// Deliver the events written at or after: 2h (ago), 2026-12-17 (local time), 2026-12-17T09:00:00Z, or all
     #[arg(long, value_name = "TIME", value_parser = moment)]
     since: Option<Moment>,
     /// The stream that has published them, if the consumer gets several
@@ -209,6 +234,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
         Command::Add(args) => Box::pin(change::add(service, args)).await,
         Command::Backfill(args) => Box::pin(change::backfill(service, args)).await,
         Command::Rename(args) => Box::pin(change::rename(service, args)).await,
+        Command::Move(args) => Box::pin(relocate::run(service, args)).await,
         Command::Remove(args) => Box::pin(change::remove(service, args)).await,
         Command::Set(args) => Box::pin(change::set(service, args)).await,
         Command::TakeBack(args) => Box::pin(change::take_back(service, args)).await,

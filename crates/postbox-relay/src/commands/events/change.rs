@@ -5,7 +5,7 @@ use super::selection::SelectionArgs;
 use crate::commands::confirm::Confirm;
 use crate::commands::output::{Format, print, print_json};
 use crate::failure::Failure;
-use crate::service::{OperationRequest, Service, parse_rate};
+use crate::service::{OperationPlan, OperationRequest, Service, parse_rate};
 use crate::{console, identity};
 use postbox_db::internal::admin::scan::NOT_REPLAYABLE;
 use postbox_sources::acts::{Counts, Done, PIECE, Verb};
@@ -41,6 +41,9 @@ pub(crate) struct ReplayOptions {
     /// With --consumer: also apply the events that its inbox has forgotten, perhaps for the second time
     #[arg(long)]
     allow_repeats: bool,
+    /// With --archive: deliver to consumers' queues even after newer events of the same aggregates
+    #[arg(long, requires = "archive")]
+    allow_late: bool,
 }
 
 pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay: ReplayOptions) -> Result<(), Failure> {
@@ -59,27 +62,17 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     if let Some(backfill) = replay::for_one_consumer(service, &request, replay.allow_repeats)? {
         // `None` asks for a dry run.
         let confirm = (!args.dry_run).then_some(args.confirm);
-        return Box::pin(replay::run(service, &backfill, request.reason, confirm, args.format.json)).await;
+        return Box::pin(replay::run(service, &backfill, request.reason, confirm, replay.allow_late, args.format.json))
+            .await;
+    }
+    if !replay.allow_late {
+        replay::require_one_consumer(service, &request)?;
     }
 
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
     let total = plan.total();
 
-    // `affected` counts the events that would change, by state, and `unaffected` the selected events in other states.
-    // `label` adds the source's name if the configuration has named sources.
-    let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
-    if let Some(skipped) = plan.unaffected.get("skipped") {
-        preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
-    }
-    // These MongoDB documents may have been published, but cannot be sent again safely. Their counts are upper bounds,
-    // because they are not narrowed by id, type, aggregate or header.
-    for (state, count) in plan.unaffected.iter().filter(|(state, _)| NOT_REPLAYABLE.contains(&state.as_str())) {
-        preview += &format!("; excluding up to {} ({state})", events(*count));
-    }
-    if let Some(stream) = &plan.ignoring_stream {
-        preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
-    }
-
+    let preview = preview(verb, &plan);
     for note in service.notes_on(&plan).await {
         console::notice(&note);
     }
@@ -127,6 +120,24 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         "`postbox events list` shows each event's state, and --state selects other states; a new timer can be \
                  changed only after a relay has read it, so start one if none runs",
     ))
+}
+
+fn preview(verb: Verb, plan: &OperationPlan<'_>) -> String {
+    // `affected` counts the events that would change, by state, and `unaffected` the selected events in other states.
+    // `label` adds the source's name if the configuration has named sources.
+    let mut preview = plan.database.label(&format!("{}: {}", verb.name(), by_state(&plan.affected)));
+    if let Some(skipped) = plan.unaffected.get("skipped") {
+        preview += &format!("; excluding {} from before the stream began (see --state skipped)", events(*skipped));
+    }
+    // These MongoDB documents may have been published, but cannot be sent again safely. Their counts are upper bounds,
+    // because they are not narrowed by id, type, aggregate or header.
+    for (state, count) in plan.unaffected.iter().filter(|(state, _)| NOT_REPLAYABLE.contains(&state.as_str())) {
+        preview += &format!("; excluding up to {} ({state})", events(*count));
+    }
+    if let Some(stream) = &plan.ignoring_stream {
+        preview += &format!("; events that the routes of {stream} ignore are counted but not sent (see --type)");
+    }
+    preview
 }
 
 /// For example "3 events (2 dead, 1 retry)".

@@ -5,12 +5,13 @@
 
 use super::change::events;
 use crate::commands::confirm::Confirm;
+use crate::commands::consumers::change::{START_AGAIN, require_order};
 use crate::commands::output::{print, print_json};
+use crate::commands::progress;
 use crate::failure::Failure;
 use crate::service::{OperationRequest, Service};
 use crate::{console, identity};
 use postbox_queue::internal::BackfillRequest;
-use postbox_queue::internal::advice::lateness;
 use postbox_sources::acts::{Selection, Verb};
 use postbox_sources::admin::Filter;
 use serde_json::json;
@@ -37,11 +38,9 @@ pub(super) fn for_one_consumer(
     };
 
     let has_filter = request.filter != Filter::default() || !selection.states.is_empty();
-    if has_filter || request.rate.is_some() || request.from_archive {
-        return Err(Failure::usage(
-            "a replay to one consumer takes no --header, --error, --state, --rate or --archive",
-        )
-        .remedy("select by event id, --type, --aggregate, --since or --until; or replay to the whole stream"));
+    if has_filter || request.rate.is_some() {
+        return Err(Failure::usage("a replay to one consumer takes no --header, --error, --state or --rate")
+            .remedy("select by event id, --type, --aggregate, --since or --until; or replay to the whole stream"));
     }
 
     let selects_everything = Selection { stream: None, ..selection.clone() } == Selection::default();
@@ -51,7 +50,30 @@ pub(super) fn for_one_consumer(
     }
 
     // The consumer is already declared. `only_ignored` would limit the replay to events that it has ignored for their type.
-    Ok(Some(BackfillRequest { consumer, declaration: None, selection, allows_repeats, only_ignored: false }))
+    Ok(Some(BackfillRequest {
+        consumer,
+        declaration: None,
+        selection,
+        allows_repeats,
+        only_ignored: false,
+        reads_archive: request.from_archive,
+    }))
+}
+
+/// Each consumer of a stream gets its replay. From the archive, that includes events from before the consumer began.
+pub(super) fn require_one_consumer(service: &Service, request: &OperationRequest) -> Result<(), Failure> {
+    let settings = &service.settings;
+    let is_target =
+        |stream: &&String| request.to.as_ref().or(request.selection.stream.as_ref()).is_none_or(|it| it == *stream);
+
+    match settings.stream.keys().filter(is_target).find(|stream| settings.fills_queues(stream)) {
+        Some(stream) if request.from_archive => Err(Failure::failed(format!(
+            "nothing was changed: every consumer of stream {stream} would get the archived events that it lacks, after its \
+             newer ones"
+        ))
+        .remedy("add --consumer NAME to reach one consumer, in order; if all handlers tolerate it, add --allow-late")),
+        _ => Ok(()),
+    }
 }
 
 /// Without `confirm`, it is a dry run.
@@ -60,17 +82,17 @@ pub(super) async fn run(
     request: &BackfillRequest,
     why: Option<String>,
     confirm: Option<Confirm>,
+    allows_late: bool,
     is_json: bool,
 ) -> Result<(), Failure> {
     let name = &request.consumer;
     let mut membership = service.membership(None, &[name], identity::operator(), why).await?;
-    let plan = Box::pin(membership.plan_backfill(request)).await?;
+    let plan = Box::pin(membership.plan_backfill(request, &mut progress::reporter("counted events", None))).await?;
 
     let mut warnings = Vec::from_iter(plan.left_out(name));
-    // An event is late if the consumer has already applied a newer one of its aggregate.
-    if plan.late > 0 {
-        warnings.push(lateness(name, plan.late));
-    }
+    // An event is late if the consumer has already applied a newer one of its aggregate. A replay of recent events
+    // repairs a consumer, so it only warns.
+    require_order(name, plan.late, allows_late || !request.reads_archive, START_AGAIN)?;
     if request.allows_repeats {
         // The notes say how far back the inbox has forgotten events. Without `--since`, the replay reaches back to 1970.
         let since = request.selection.since.map_or(0, |since| since.micros(membership.editor.roster.now));
@@ -80,7 +102,7 @@ pub(super) async fn run(
         console::warning(warning);
     }
 
-    let total = plan.missing.len() as u64;
+    let total = plan.missing;
     let mut summary = format!("replay: consumer {name} gets {} that its inbox does not have", events(total));
     let mut changed = 0;
 
@@ -90,7 +112,9 @@ pub(super) async fn run(
         // The server may have closed the connection during the prompt.
         membership.editor.reconnect().await?;
 
-        changed = Box::pin(membership.backfill(request)).await?.missing.len() as u64;
+        changed = Box::pin(membership.backfill(request, &mut progress::reporter("queued events", Some(total))))
+            .await?
+            .missing;
         summary = format!("done: queued {}", events(changed));
     }
 

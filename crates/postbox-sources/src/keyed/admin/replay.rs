@@ -6,7 +6,7 @@ use crate::admin::{Filter, Progress};
 use crate::keyed::items::Write;
 use crate::keyed::state::lease;
 use crate::keyed::state::operation::{BATCH_ROWS, Batch, CONFLICTS_MAX};
-use crate::keyed::state::row::{Row, Stamp, has_names};
+use crate::keyed::state::row::{Row, Stamp};
 use crate::keyed::state::store::Store;
 use crate::keyed::{Outbox, Written, now};
 use postbox_db::internal::admin::scan::NOT_REPLAYABLE;
@@ -55,7 +55,7 @@ async fn select(outbox: &Arc<dyn Outbox>, act: &Act, filter: &Filter) -> Result<
     let mut counts = Counts::new();
     let mut visit = |event: &Event, written_at: Option<i64>| {
         let is_selected = (named.is_empty() || named.contains(&event.event_id()))
-            && has_names(selection, event.event_type(), event.aggregate_type(), event.aggregate_id())
+            && selection.has_names(event.event_type(), event.aggregate_type(), event.aggregate_id())
             && has_headers(event.headers(), &filter.headers);
         if !is_selected {
             return;

@@ -6,7 +6,6 @@ use crate::admin::acts::{Moment, Selection, Verb};
 use crate::admin::history;
 use crate::keyed::items::{Item, Update, Value, Write, damaged, number, short_text, text};
 use crate::keyed::{Written, micros};
-use postbox_db::internal::admin::search::matches_pattern;
 use postbox_engine::{Event, HeldChange, HeldId, HeldState, Letter, SourceError};
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
@@ -253,20 +252,10 @@ impl Described {
     pub(crate) fn matches(&self, selection: &Selection, now: i64) -> bool {
         let is_after = |moment: Moment| self.created_at >= moment.micros(now);
         (selection.events.is_empty() || selection.events.contains(&self.event_id))
-            && has_names(selection, &self.event_type, &self.aggregate_type, &self.aggregate_id)
+            && selection.has_names(&self.event_type, &self.aggregate_type, &self.aggregate_id)
             && selection.since.is_none_or(is_after)
             && !selection.until.is_some_and(is_after)
     }
-}
-
-/// Whether the selection's type and aggregate match.
-pub(crate) fn has_names(selection: &Selection, event_type: &str, aggregate_type: &str, aggregate_id: &str) -> bool {
-    let is_aggregate = |aggregate: &String| match aggregate.split_once('/') {
-        Some((kind, id)) => aggregate_type == kind && aggregate_id == id,
-        None => aggregate_type == aggregate,
-    };
-    selection.event_type.as_ref().is_none_or(|pattern| matches_pattern(pattern, event_type))
-        && selection.aggregate.as_ref().is_none_or(is_aggregate)
 }
 
 impl Store {
@@ -295,7 +284,7 @@ impl Store {
 mod tests {
     #[test]
     fn a_star_matches_any_text() {
-        let matches = |pattern| super::matches_pattern(pattern, "order.placed");
+        let matches = |pattern| postbox_db::internal::admin::search::matches_pattern(pattern, "order.placed");
         assert_eq!(["order.placed", "*", "order.*", "*.placed", "o*.*d", "**"].map(matches), [true; 6]);
         assert_eq!(["order", "*.paid", "order.placed*d", "o*x*d", ""].map(matches), [false; 5]);
     }

@@ -83,6 +83,21 @@ impl Session {
         ))
     }
 
+    /// Only postbox's own outbox is known to have the column `id`.
+    pub(super) async fn unpublished(&self, stream: &str, ids: &[i64]) -> Result<Vec<i64>, SourceError> {
+        let list_unpublished = format!(
+            "SELECT id
+             FROM {table}
+             WHERE id IN ({ids}) AND {state} <> 'published'",
+            table = self.mapping.name,
+            ids = join(ids, ","),
+            state = self.state_sql(stream)?,
+        );
+
+        let rows = self.connection.query("read the states of past events", list_unpublished).await?;
+        rows.iter().map(|row| row.int(0)).collect()
+    }
+
     /// The `ORDER BY` list that puts the newest rows first.
     pub(super) fn newest_first(&self) -> String {
         let mapping = &self.mapping;

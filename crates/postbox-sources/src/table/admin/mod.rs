@@ -185,6 +185,11 @@ impl Admin for TableAdmin {
         self.finish(self.backend.scan(&session, stream, selection, visit).await, session)
     }
 
+    async fn unpublished(&self, stream: &str, ids: &[i64]) -> Result<Vec<i64>, SourceError> {
+        let session = self.open().await?;
+        self.finish(session.unpublished(stream, ids).await, session)
+    }
+
     async fn check_stream(&self, stream: &str) -> Result<Vec<Finding>, SourceError> {
         let session = self.open().await?;
         self.finish(self.backend.check_stream(&session, stream).await, session)

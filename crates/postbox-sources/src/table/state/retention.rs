@@ -5,6 +5,7 @@
 //! stream, so the record has an empty one. Its `selection` is the seconds.
 
 use crate::table::definition::Table;
+use postbox_db::internal::admin::history::{RECORD_SHARE, REMOVALS};
 use postbox_db::internal::retention;
 use postbox_db::internal::sql::{Connection, Dialect};
 use postbox_engine::SourceError;
@@ -48,6 +49,29 @@ pub(crate) async fn store(connection: &Connection, table: &Table, period: Durati
 
     connection.query("store the retention period", add_record).await?;
     Ok(true)
+}
+
+/// Call this before deleting the events that have been published for `period`, so that a backfill knows of the gap.
+pub(crate) async fn record_removal(
+    connection: &Connection,
+    table: &Table,
+    period: Duration,
+) -> Result<(), SourceError> {
+    let seconds = period.as_secs() as i64;
+    let add_record = format!(
+        "INSERT IGNORE INTO {operations} (stream, id, request, verb, selection, events, who, recorded_at)
+         SELECT '{REMOVALS}', r.id, r.id, 'discard', '{seconds}', 0, 'retention', {now}
+         FROM (
+           SELECT coalesce(max(id), 0) + 1 AS id, max(IF(selection = '{seconds}', recorded_at, NULL)) AS last_at
+           FROM {operations}
+           WHERE stream = '{REMOVALS}'
+         ) r
+         WHERE r.last_at IS NULL OR r.last_at + {lasts_us} <= {now}",
+        operations = table.side_table("operation"),
+        now = table.dialect().now(),
+        lasts_us = seconds * 1_000_000 / RECORD_SHARE,
+    );
+    connection.query("record the removal", add_record).await.map(drop)
 }
 
 /// The id and the period of the newest record. Both are zero if there is none.

@@ -7,6 +7,7 @@ use crate::admin::acts::{Payload, Record, Shown};
 use crate::admin::{Attempt, RoutingSample, history, sample};
 use postbox::schema::quote;
 use postbox_db::internal::admin::DueTimes;
+use postbox_db::internal::admin::history::REMOVALS;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 use postbox_postgres::internal::values::{lossy_text, optional_lossy_text};
@@ -113,7 +114,7 @@ pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, So
            a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {schema}.act WHERE request = a.id),
            a.who, a.why
          FROM {schema}.act a
-         WHERE a.request IS NULL
+         WHERE a.request IS NULL AND a.stream <> '{REMOVALS}'
          ORDER BY a.id DESC
          LIMIT {limit}"
     );

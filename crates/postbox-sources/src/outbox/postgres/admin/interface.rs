@@ -3,8 +3,8 @@
 
 use super::pool::Pool;
 use super::{
-    check, commands, destinations, erase, events, indexes, operations, pause, rebase, repair, reshard, scan, search,
-    status,
+    check, commands, destinations, erase, events, history, indexes, operations, pause, rebase, repair, reshard, scan,
+    search, status,
 };
 use crate::admin::acts::{Act, Counts, Done, Listed, Record, Selection, Shown};
 use crate::admin::{
@@ -18,6 +18,7 @@ use postbox_db::internal::admin::DueTimes;
 use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::find_part;
+use postbox_db::internal::admin::history::{Archive, ArchiveRequest};
 use postbox_db::internal::admin::leases::{HeldLease, LeaseReport};
 use postbox_db::internal::admin::scan::{Scanned, Visit};
 use postbox_db::internal::postgres::{migrate, roles};
@@ -81,6 +82,14 @@ impl Admin for PostgresAdmin {
 
     async fn scan(&self, stream: &str, selection: &Selection, visit: Visit<'_>) -> Result<Scanned, SourceError> {
         scan::scan(&self.pool, stream, selection, visit).await
+    }
+
+    async fn unpublished(&self, stream: &str, ids: &[i64]) -> Result<Vec<i64>, SourceError> {
+        history::unpublished(&self.pool, stream, ids).await
+    }
+
+    async fn archive(&self, request: ArchiveRequest) -> Result<Archive, SourceError> {
+        history::archive(&self.pool, request).await
     }
 
     async fn blocking_problem(&self) -> Option<Finding> {

@@ -15,6 +15,7 @@ mod erase;
 mod event_states;
 mod events;
 mod held_changes;
+mod history;
 mod indexes;
 mod interface;
 pub(super) mod operations;

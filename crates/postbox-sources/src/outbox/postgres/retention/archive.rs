@@ -32,9 +32,9 @@ pub(super) struct Archiver {
     file_prefix: String,
     /// The select list that converts the outbox's columns to their archived form.
     columns: String,
-    /// The newest archived event of each partition. If the partition is in use, retention retries its truncation later,
+    /// The newest archived event of each partition, and the files. If the partition is in use, retention retries its truncation later,
     /// and this entry keeps that retry from archiving the same events again.
-    written: BTreeMap<String, String>,
+    written: BTreeMap<String, (String, Vec<String>)>,
 }
 
 /// SQL for the `txid` and `id` of a table's newest event, as text. Once all earlier transactions have ended, any insert
@@ -74,26 +74,30 @@ impl Archiver {
         self.session.is_closed() || self.lock_holder.as_ref().is_some_and(|holder| holder.is_closed())
     }
 
-    /// Archives a whole partition if the SQL condition `expired` holds. Returns its newest event.
+    /// Archives a whole partition if the SQL condition `expired` holds. Returns its newest event, and the files.
     ///
-    /// `bin` is the partition's quoted table name. The result has the form of `newest_event_sql`, and is `None` if the
+    /// `bin` is the partition's quoted table name. The event has the form of `newest_event_sql`. The result is `None` if the
     /// partition is empty or has not expired.
-    pub(super) async fn write_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
+    pub(super) async fn write_partition(
+        &mut self,
+        bin: &str,
+        expired: &str,
+    ) -> Result<Option<(String, Vec<String>)>, SourceError> {
         let newest_event = newest_event_sql(bin);
         let newest_if_expired = format!("SELECT {newest_event} WHERE {expired}");
         let query = self.session.query_opt(&newest_if_expired, &[]);
         let row = with_timeout(STATEMENT_TIMEOUT, "inspect a partition", query).await?;
         let Some(newest) = row.and_then(|row| row.get::<_, Option<String>>(0)) else { return Ok(None) };
 
-        if self.written.get(bin) != Some(&newest) {
-            self.write(bin, "true").await?;
-            self.written.insert(bin.into(), newest.clone());
+        if self.written.get(bin).is_none_or(|(written, _)| *written != newest) {
+            let files = self.write(bin, "true").await?;
+            self.written.insert(bin.into(), (newest, files));
         }
-        Ok(Some(newest))
+        Ok(self.written.get(bin).cloned())
     }
 
-    /// Archives the events `o` of a table for which the condition holds.
-    pub(super) async fn write(&self, table: &str, condition: &str) -> Result<(), SourceError> {
+    /// Archives the events `o` of a table for which the condition holds, and returns the files.
+    pub(super) async fn write(&self, table: &str, condition: &str) -> Result<Vec<String>, SourceError> {
         let id_range = format!(
             "SELECT coalesce(min(id), 0), coalesce(max(id), 0)
              FROM {table} o
@@ -138,9 +142,9 @@ impl Archiver {
         }
 
         let ended = tokio::task::spawn_blocking(|| batch.end());
-        ended.await.expect("writing the archive does not panic")?;
+        let files = ended.await.expect("writing the archive does not panic")?;
         tracing::info!(events, folder = %self.folder.display(), "archived expired events");
-        Ok(())
+        Ok(files)
     }
 
     /// Selects the page of events after the id $1 as [`Piece`]s of JSON lines. A line also lists the streams that have

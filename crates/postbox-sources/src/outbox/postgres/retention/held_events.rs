@@ -7,6 +7,7 @@
 //!
 //! In Rust, `bin` is a partition's quoted table name. In SQL, it is the column by which the outbox is partitioned.
 
+use super::removals;
 use super::task::{BUSY_INTERVAL, ROWS_MAX, RetentionTask};
 use crate::outbox::postgres::state::held::id_exists_sql;
 use postbox_engine::SourceError;
@@ -108,14 +109,12 @@ impl RetentionTask {
     /// Deletes kept events that no stream has held for a retention period. Returns true if more may be ready.
     pub(super) async fn delete_expired_kept(&mut self) -> Result<bool, SourceError> {
         // Ids left from an earlier round need no archiving again: only a lock was missing then.
-        let ids = match self.deletable_ids.take() {
-            Some(ids) => ids,
+        let (ids, files) = match self.deletable_ids.take() {
+            Some(archived) => archived,
             None => {
                 let Some(ids) = self.find_expired_kept().await? else { return Ok(false) };
-                if !self.archive_kept(&ids).await? {
-                    return Ok(false);
-                }
-                ids
+                let Some(files) = self.archive_kept(&ids).await? else { return Ok(false) };
+                (ids, files)
             }
         };
 
@@ -124,14 +123,23 @@ impl RetentionTask {
         // from its `INSERT` on, which the table lock excludes. Neither lock affects a reader, or reaches a standby.
         let schema = &self.schema;
         let is_expired = self.not_held_for_sql(&self.retention_sql());
+        let deletable = format!("{schema}.outbox_kept k WHERE id = ANY ('{ids}'::bigint[]) AND {is_expired}");
+
+        // An event that a replay has restored has the transaction id 0, and its removal is recorded already.
+        let removed = format!(
+            "SELECT min(id) AS first_id, max(id) AS last_id, greatest(least(max(created_at), now()), 'epoch') AS until \
+             FROM {deletable} AND txid <> '0'"
+        );
+        let record = removals::record_sql(schema, &removed, files.as_deref());
         let delete = format!(
             "LOCK TABLE {schema}.outbox_kept IN SHARE ROW EXCLUSIVE MODE NOWAIT; \
              PERFORM FROM {schema}.lease FOR KEY SHARE NOWAIT; \
-             DELETE FROM {schema}.outbox_kept k WHERE id = ANY ('{ids}'::bigint[]) AND {is_expired}"
+             {record}; \
+             DELETE FROM {deletable}"
         );
 
         if !self.try_locked("delete expired events from outbox_kept", &delete).await? {
-            self.deletable_ids = Some(ids);
+            self.deletable_ids = Some((ids, files));
         }
         Ok(true)
     }

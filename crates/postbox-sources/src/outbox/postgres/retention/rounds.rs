@@ -7,6 +7,7 @@
 //! `bin < 6 * generation` means an event from before a rebase. Such an event counts as transaction 0, which every
 //! cursor row of this generation has passed. A cursor row's `xid` is the transaction that wrote the row.
 
+use super::removals;
 use super::task::{BUSY_INTERVAL, RetentionTask};
 use crate::outbox::postgres::options::PostgresOptions;
 use crate::shared::crashes::LeaseError;
@@ -300,14 +301,22 @@ impl RetentionTask {
             return Ok(true);
         }
         // `archived` is a SQL condition that the archived copy is still complete. `None` postpones the truncation.
-        let Some(archived) = self.archive_partition(bin, &past_grace).await? else { return Ok(true) };
+        let Some((archived, files)) = self.archive_partition(bin, &past_grace).await? else { return Ok(true) };
+
+        // The events were passed a retention period ago. Their newest time would need a scan under the lock.
+        let removed = format!(
+            "SELECT (SELECT id FROM {bin} ORDER BY id LIMIT 1) AS first_id, \
+               (SELECT id FROM {bin} ORDER BY id DESC LIMIT 1) AS last_id, \
+               clock_timestamp() - {retention} AS until"
+        );
+        let record = removals::record_sql(&self.schema, &removed, files.as_deref());
 
         // One statement, so that nothing else on this shared connection runs inside its transaction. It checks the
         // conditions again under the lock.
         let held = self.newly_held_sql(bin);
         let truncate = format!(
             "LOCK TABLE {bin} IN ACCESS EXCLUSIVE MODE NOWAIT; \
-             IF {past_grace} AND {archived} AND NOT EXISTS ({held}) THEN TRUNCATE {bin}; END IF"
+             IF {past_grace} AND {archived} AND NOT EXISTS ({held}) THEN {record}; TRUNCATE {bin}; END IF"
         );
         if !self.try_locked("truncate a partition", &truncate).await? {
             return Ok(false);

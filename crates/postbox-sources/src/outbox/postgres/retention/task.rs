@@ -1,6 +1,7 @@
 //! The retention task's state between rounds, and the helpers that its steps share for queries, locks and archiving.
 
 use super::archive::{Archiver, newest_event_sql};
+use super::removals::Files;
 use crate::outbox::postgres::options::PostgresOptions;
 use crate::shared::archive;
 use postbox::schema::quote;
@@ -39,8 +40,8 @@ pub(super) struct RetentionTask {
     pub(super) kept_scanned_to: i64,
     /// For each partition, the id up to which its held events have been moved out.
     pub(super) move_progress: BTreeMap<String, i64>,
-    /// The ids, as a SQL array, of expired and archived events whose deletion waits for a lock.
-    pub(super) deletable_ids: Option<String>,
+    /// The ids, as a SQL array, of expired and archived events whose deletion waits for a lock, and their files.
+    pub(super) deletable_ids: Option<(String, Files)>,
     /// When to next delete the cursor rows of removed shards.
     pub(super) sweep_at: Instant,
 
@@ -108,34 +109,38 @@ impl RetentionTask {
     }
 
     /// Archives a partition if an archive is configured. Returns a SQL condition that holds while the archived copy is
-    /// complete. Returns `None` if another relay archives, or the partition no longer counts as expired.
+    /// complete, and the files. Returns `None` if another relay archives, or the partition no longer counts as expired.
     ///
     /// `bin` is the partition's quoted table name, and `expired` is the SQL condition that it has expired.
-    pub(super) async fn archive_partition(&mut self, bin: &str, expired: &str) -> Result<Option<String>, SourceError> {
+    pub(super) async fn archive_partition(
+        &mut self,
+        bin: &str,
+        expired: &str,
+    ) -> Result<Option<(String, Files)>, SourceError> {
         if self.options.archive.is_none() {
-            return Ok(if self.others_archive().await? { None } else { Some("true".into()) });
+            return Ok(if self.others_archive().await? { None } else { Some(("true".into(), None)) });
         }
 
         let Some(archiver) = self.archiver().await? else { return Ok(None) };
-        let Some(newest_archived) = archiver.write_partition(bin, expired).await? else { return Ok(None) };
+        let Some((newest_archived, files)) = archiver.write_partition(bin, expired).await? else { return Ok(None) };
 
         let newest = newest_event_sql(bin);
         let newest_archived = literal(&newest_archived);
-        Ok(Some(format!("{newest} = {newest_archived}")))
+        Ok(Some((format!("{newest} = {newest_archived}"), Some(files))))
     }
 
-    /// Archives kept events, except those restored from the archive. Returns false if another relay archives.
-    pub(super) async fn archive_kept(&mut self, ids: &str) -> Result<bool, SourceError> {
+    /// Archives kept events, except those restored from the archive. Returns `None` if another relay archives.
+    pub(super) async fn archive_kept(&mut self, ids: &str) -> Result<Option<Files>, SourceError> {
         if self.options.archive.is_none() {
-            return Ok(!self.others_archive().await?);
+            return Ok(if self.others_archive().await? { None } else { Some(None) });
         }
 
         let schema = &self.schema;
         let kept = format!("{schema}.outbox_kept");
-        let Some(archiver) = self.archiver().await? else { return Ok(false) };
+        let Some(archiver) = self.archiver().await? else { return Ok(None) };
         // A replay from the archive inserts its events with transaction id 0.
-        archiver.write(&kept, &format!("o.id = ANY ('{ids}'::bigint[]) AND o.txid <> '0'")).await?;
-        Ok(true)
+        let files = archiver.write(&kept, &format!("o.id = ANY ('{ids}'::bigint[]) AND o.txid <> '0'")).await?;
+        Ok(Some(Some(files)))
     }
 
     /// Whether the relay of any stream or shard has an archive. A relay without one must leave the removal to that

@@ -1,0 +1,280 @@
+//! The SQL of a backfill: where a consumer has its events, and putting past ones between them.
+//!
+//! A backfill reserves a range of ids, and hands them out in the order of the history. Each event that it has placed there has
+//! the outcome `past`. PostgreSQL's queue finds only such an event by its event id, and any other by its lane.
+
+use crate::database::link::Link;
+use crate::database::queue::{IN_LANE, Queue};
+use crate::store::event::QueueEvent;
+use postbox_db::internal::refused;
+use postbox_db::internal::sql::{Dialect, Row, join};
+use postbox_engine::SourceError;
+use std::collections::{BTreeSet, HashMap, HashSet};
+use std::ops::Range;
+use uuid::Uuid;
+
+const ACTION: &str = "place past events";
+/// The ids that one backfill reserves, which exceeds the events in any history.
+const RESERVED_IDS: i64 = 1 << 36;
+
+/// What has become of an event that a consumer has received.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) enum Whereabouts {
+    Applied,
+    Ignored,
+    /// It is in the queue, but blocks nothing.
+    OutsideLane,
+    InLane(Place),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Place {
+    pub(super) lane: Uuid,
+    pub(super) id: i64,
+    /// Whether a backfill has placed it.
+    pub(super) is_past: bool,
+}
+
+impl Queue {
+    /// Lets these lanes begin at `first_id` or earlier. `name` and `lanes` are SQL values. `has_moved` says that a lane may have
+    /// another first event even if its head stays.
+    pub(crate) fn lower_heads_sql(&self, name: &str, lanes: &str, first_id: i64, has_moved: bool) -> String {
+        format!(
+            "UPDATE {schema}.queue_lane
+             SET head = least(head, {first_id}), due_at = {now}
+             WHERE consumer = {name} AND lane IN ({lanes}) AND (head > {first_id} OR {has_moved})",
+            schema = self.schema,
+            now = self.now_sql(),
+        )
+    }
+
+    /// The condition under which events may go ahead of those in a consumer's lanes.
+    pub(super) fn is_stopped_sql(&self, consumer: &str) -> String {
+        format!(
+            "(SELECT is_paused FROM {schema}.queue_consumer WHERE {own_rows})
+             AND NOT EXISTS (SELECT 1 FROM {schema}.queue_lease WHERE {own_rows})",
+            schema = self.schema,
+            own_rows = self.consumers_sql(Some(consumer)),
+        )
+    }
+}
+
+impl Link {
+    /// Reserves ids after those of the queued events, and before those of all later ones.
+    pub(super) async fn reserve_ids(&self, consumer: &str) -> Result<Range<i64>, SourceError> {
+        let name = self.queue.dialect.literal(consumer);
+        let raise_last_id = format!(
+            "UPDATE {schema}.queue_receiver
+             SET last_id = last_id + {RESERVED_IDS}
+             WHERE consumer = {name}",
+            schema = self.queue.schema,
+        );
+
+        let rows = self.transaction(ACTION, vec![self.queue.lock_receiver_sql(&name), raise_last_id]).await?;
+        let missing = || refused(format!("consumer {consumer} has lost its rows; hint: run `postbox repair`"));
+        let first_id = rows.first().ok_or_else(missing)?.int(0)? + 1;
+        Ok(first_id..first_id + RESERVED_IDS)
+    }
+
+    /// Leaves out the events that the consumer has no record of. An event in `reserved` has the outcome `past`.
+    pub(super) async fn whereabouts(
+        &self,
+        consumer: &str,
+        events: &[&QueueEvent],
+        reserved: &Range<i64>,
+    ) -> Result<HashMap<Uuid, Whereabouts>, SourceError> {
+        let event_ids = Vec::from_iter(events.iter().map(|event| event.event_id));
+        let received = self.find_in("inbox", consumer, &event_ids).await?;
+
+        let mut found = HashMap::from_iter(received.iter().map(|id| (*id, Whereabouts::Applied)));
+        found.extend(self.ignored(consumer, &received).await?.into_iter().map(|id| (id, Whereabouts::Ignored)));
+
+        // Each search is for the events that no earlier one has found.
+        let unplaced = |found: &HashMap<Uuid, Whereabouts>| {
+            let is_unplaced = |event: &&QueueEvent| found.get(&event.event_id) == Some(&Whereabouts::Applied);
+            Vec::from_iter(events.iter().copied().filter(is_unplaced))
+        };
+
+        let by_id = self.find_by_event_id(consumer, &unplaced(&found)).await?;
+        found.extend(by_id);
+
+        if self.queue.dialect == Dialect::Postgres {
+            let by_lane = self.find_by_lane(consumer, &unplaced(&found), reserved).await?;
+            found.extend(by_lane);
+        }
+        Ok(found)
+    }
+
+    async fn find_by_event_id(
+        &self,
+        consumer: &str,
+        events: &[&QueueEvent],
+    ) -> Result<Vec<(Uuid, Whereabouts)>, SourceError> {
+        if events.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let queue = &self.queue;
+        let schema = &queue.schema;
+        let columns = self.place_columns_sql();
+        let own_rows = queue.consumers_sql(Some(consumer));
+        let ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ",");
+
+        // The order selects the index, whatever the statistics say. With `=`, the planner would drop it.
+        let find_events = match queue.dialect {
+            Dialect::Postgres => format!(
+                "SET LOCAL enable_sort = off;
+                 SELECT {columns}
+                 FROM unnest(ARRAY[{ids}]::uuid[]) wanted (id)
+                 CROSS JOIN LATERAL (
+                   SELECT *
+                   FROM {schema}.queue
+                   WHERE {own_rows} AND last_outcome = 'past' AND event_id BETWEEN wanted.id AND wanted.id
+                   ORDER BY event_id
+                   LIMIT 1
+                 ) e"
+            ),
+            Dialect::MySql => format!(
+                "SELECT {columns}
+                 FROM {schema}.queue e FORCE INDEX (queue_event_id)
+                 WHERE {own_rows} AND event_id IN ({ids})"
+            ),
+        };
+        self.query(ACTION, find_events).await?.iter().map(read_place).collect()
+    }
+
+    /// Reads the events' lanes, without the part that this backfill fills.
+    async fn find_by_lane(
+        &self,
+        consumer: &str,
+        events: &[&QueueEvent],
+        reserved: &Range<i64>,
+    ) -> Result<Vec<(Uuid, Whereabouts)>, SourceError> {
+        if events.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let queue = &self.queue;
+        let events = Vec::from_iter(events.iter().copied().cloned());
+        let events = self.keep_lanes(consumer, &events, false).await?;
+        let lanes = BTreeSet::from_iter(events.iter().map(|event| queue.uuid_sql(event.lane())));
+
+        let find_in = |has_id: String| {
+            format!(
+                "SELECT {columns}
+                 FROM unnest(ARRAY[{lanes}]::uuid[]) wanted (lane)
+                 CROSS JOIN LATERAL (
+                   SELECT event_id, lane, id, state, last_outcome
+                   FROM {schema}.queue
+                   WHERE {own_rows} AND lane = wanted.lane AND {has_id}
+                   ORDER BY id
+                   OFFSET 0
+                 ) e
+                 WHERE e.event_id IN ({ids})",
+                columns = self.place_columns_sql(),
+                lanes = join(&lanes, ","),
+                schema = queue.schema,
+                own_rows = queue.consumers_sql(Some(consumer)),
+                ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ","),
+            )
+        };
+
+        let before = find_in(format!("id < {}", reserved.start));
+        let after = find_in(format!("id >= {}", reserved.end));
+        let rows = self.query(ACTION, format!("SET LOCAL enable_sort = off; {before}; {after}")).await?;
+        rows.iter().map(read_place).collect()
+    }
+
+    /// What [`read_place`] reads of the queue's row `e`.
+    fn place_columns_sql(&self) -> String {
+        let queue = &self.queue;
+        let columns = [
+            queue.uuid_text_sql("e.event_id"),
+            queue.uuid_text_sql("e.lane"),
+            "e.id".into(),
+            queue.dialect.flag(IN_LANE),
+            queue.dialect.flag("e.last_outcome = 'past'"),
+        ];
+        columns.join(", ")
+    }
+
+    /// Those of the lanes that have an event from a backfill.
+    pub(super) async fn lanes_with_past(
+        &self,
+        consumer: &str,
+        lanes: &BTreeSet<Uuid>,
+    ) -> Result<HashSet<Uuid>, SourceError> {
+        if lanes.is_empty() {
+            return Ok(HashSet::new());
+        }
+
+        // concat() keeps PostgreSQL from reading the index of all such events.
+        let queue = &self.queue;
+        let find_lanes = format!(
+            "SELECT {lane}
+             FROM {schema}.queue_lane l
+             WHERE l.consumer = {name}
+               AND l.lane IN ({lanes})
+               AND (
+                 SELECT e.id
+                 FROM {schema}.queue e
+                 WHERE e.consumer = l.consumer AND e.lane = l.lane AND concat(e.last_outcome) = 'past'
+                 ORDER BY e.id
+                 LIMIT 1) IS NOT NULL",
+            lane = queue.uuid_text_sql("l.lane"),
+            schema = queue.schema,
+            name = queue.dialect.literal(consumer),
+            lanes = join(lanes.iter().map(|lane| queue.uuid_sql(*lane)), ","),
+        );
+        Ok(self.query(ACTION, find_lanes).await?.iter().map(|row| read_uuid(row, 0)).collect())
+    }
+
+    /// Gives each of these events in a paused consumer's lanes its new id.
+    pub(super) async fn renumber(&self, consumer: &str, moves: &[(Place, i64)]) -> Result<(), SourceError> {
+        let Some(first_id) = moves.iter().map(|(_, id)| id).min() else { return Ok(()) };
+
+        let queue = &self.queue;
+        let schema = &queue.schema;
+        let name = queue.dialect.literal(consumer);
+        let lane = |place: &Place| queue.uuid_sql(place.lane);
+        let mark = "last_outcome = coalesce(last_outcome, 'past')";
+
+        let renumber = match queue.dialect {
+            Dialect::Postgres => format!(
+                "SET LOCAL enable_nestloop = on;
+                 SET LOCAL enable_hashjoin = off;
+                 UPDATE {schema}.queue
+                 SET id = found.new_id, {mark}
+                 FROM (
+                   SELECT m.new_id,
+                     (SELECT e.ctid FROM {schema}.queue e WHERE e.consumer = {name} AND e.lane = m.lane::uuid AND e.id = m.old_id)
+                   FROM (VALUES {values}) m (lane, old_id, new_id)
+                   OFFSET 0
+                 ) found (new_id, address)
+                 WHERE queue.ctid = found.address",
+                values = join(moves.iter().map(|(old, id)| format!("({}, {}, {id})", lane(old), old.id)), ","),
+            ),
+            Dialect::MySql => format!(
+                "UPDATE {schema}.queue FORCE INDEX (PRIMARY)
+                 SET id = CASE id {new_ids} END, {mark}
+                 WHERE consumer = {name} AND ({keys})",
+                new_ids = join(moves.iter().map(|(old, id)| format!("WHEN {} THEN {id}", old.id)), " "),
+                keys = join(moves.iter().map(|(old, _)| format!("lane = {} AND id = {}", lane(old), old.id)), " OR "),
+            ),
+        };
+
+        let lanes = join(BTreeSet::from_iter(moves.iter().map(|(old, _)| lane(old))), ",");
+        let statements = vec![renumber, queue.lower_heads_sql(&name, &lanes, *first_id, true)];
+        self.exclusively(&[consumer], &format!("lane IN ({lanes})"), statements).await
+    }
+}
+
+fn read_place(row: &Row) -> Result<(Uuid, Whereabouts), SourceError> {
+    let place = Place { lane: read_uuid(row, 1), id: row.int(2)?, is_past: row.flag(4)? };
+
+    Ok((read_uuid(row, 0), if row.flag(3)? { Whereabouts::InLane(place) } else { Whereabouts::OutsideLane }))
+}
+
+fn read_uuid(row: &Row, column: usize) -> Uuid {
+    row.text(column).parse().expect("the column holds a UUID")
+}
