@@ -80,7 +80,7 @@ macro_rules! part {
 pub const POSTGRES: &[Part] = &[
     part!("outbox", 1 => "postgres/outbox/0001.sql", 2 => "postgres/outbox/0002.sql", 3 => "postgres/outbox/0003.sql",
         4 => "postgres/outbox/0004.sql", 5 => "postgres/outbox/0005.sql", 6 => "postgres/outbox/0006.sql",
-        7 => "postgres/outbox/0007.sql", 8 => "postgres/outbox/0008.sql"),
+        7 => "postgres/outbox/0007.sql", 8 => "postgres/outbox/0008.sql", 9 => "postgres/outbox/0009.sql"),
     part!("inbox", 1 => "postgres/inbox/0001.sql", 2 => "postgres/inbox/0002.sql", 3 => "postgres/inbox/0003.sql"),
     part!("requests", 1 => "postgres/requests/0001.sql", 2 => "postgres/requests/0002.sql"),
     part!("audit", 1 => "postgres/audit/0001.sql", 2 => "postgres/audit/0002.sql"),

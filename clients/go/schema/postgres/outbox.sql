@@ -3,7 +3,7 @@
 DO $postbox$ BEGIN -- saves the settings that this script changes
 PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
 END $postbox$;
--- postbox, schema "postbox": outbox, version 8. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": outbox, version 9. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -1334,6 +1334,82 @@ ALTER TABLE "postbox".outbox
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 8, '8af38f139b72b46f', 4);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 9) THEN
+IF false THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 4
+-- Writers no longer wait for each other's commits in order to notify the relay. It locks no table.
+
+CREATE OR REPLACE FUNCTION "postbox".guard()
+RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  at_ms      bigint := date_part('epoch', clock_timestamp()) * 1000;
+  -- The view pg_sequences uses this function too. A SELECT from the sequence would cost twice as much.
+  skip_until bigint := pg_sequence_last_value($name$"postbox".wake$name$::regclass);
+  ignored    text;
+BEGIN
+  IF NEW.txid <> pg_current_xact_id() OR NEW.bin < TG_ARGV[0]::integer OR NEW.id < 1
+    OR NOT isfinite(NEW.created_at)
+    OR jsonb_typeof(NEW.headers) <> 'object'
+    OR NEW.aggregate_type = '' OR NEW.event_type = '' OR NEW.destination = ''
+    OR NEW.payload IS NOT NULL AND NEW.payload_binary IS NOT NULL
+  THEN
+    PERFORM "postbox".require_valid(NEW, TG_TABLE_SCHEMA, TG_TABLE_NAME);
+
+    -- postbox itself puts archived events (txid 0) and held events into the partition outbox_kept (bin -1).
+    IF NEW.bin = -1 AND (NEW.txid = '0' OR EXISTS (
+      SELECT
+      FROM "postbox".held
+      WHERE stream = ANY (ARRAY(SELECT stream FROM "postbox".lease)) AND id = NEW.id))
+    THEN
+      RETURN NULL;
+    END IF;
+
+    RAISE check_violation USING
+      MESSAGE = format('an outbox row with txid %s, id %s and bin %s would never be published',
+        NEW.txid, NEW.id, NEW.bin),
+      HINT = 'Leave the columns txid, id and bin out of the INSERT. If their defaults were changed, run postbox repair. '
+        'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
+  END IF;
+
+  IF at_ms < skip_until THEN
+    RETURN NULL;
+  END IF;
+
+  -- A notification is only a hint, so it is omitted wherever it could fail the writer's transaction:
+  --   - NOTIFY rules out PREPARE TRANSACTION. A server that allows prepared transactions therefore notifies only with
+  --     `postbox.wake = on`, which you can set with ALTER ROLE or ALTER DATABASE.
+  --   - A full notification queue fails the commit, so notifications stop when the queue is half full.
+  IF coalesce(
+      nullif(current_setting('postbox.wake', true), '') = 'on',
+      current_setting('max_prepared_transactions') = '0')
+    AND pg_notification_queue_usage() < 0.5
+  THEN
+    -- Transactions that notify commit one at a time, which is slow with a distant standby. So a writer skips while another
+    -- has yet to commit its notification. With a lock for each second, a long transaction silences only those that began with it.
+    IF NOT pg_try_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA, date_part('epoch', now())::bigint)) THEN
+      RETURN NULL;
+    END IF;
+
+    -- A lone event lets the next writer notify too, so the relay need not look again. After two events within 20 ms, all
+    -- writers skip for 20 ms. An assignment costs less than PERFORM.
+    ignored := setval($name$"postbox".wake$name$, CASE WHEN at_ms < skip_until + 20 THEN at_ms + 20 ELSE at_ms - 1 END)::text
+      || pg_notify(TG_TABLE_SCHEMA, '')::text;
+  END IF;
+
+  RETURN NULL;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 9, '5cd2350692929587', 4);
 END IF;
 END $postbox$;
 SET LOCAL standard_conforming_strings = on;

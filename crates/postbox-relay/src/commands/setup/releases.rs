@@ -71,7 +71,7 @@ const RELEASES: [Release; 5] = [
     },
     Release {
         name: "0.7",
-        postgres: Versions { outbox: 8, inbox: 3, queue: 10 },
+        postgres: Versions { outbox: 9, inbox: 3, queue: 10 },
         mysql: Versions { outbox: 3, inbox: 4, queue: 8 },
         sqlite_outbox: 3,
     },

@@ -154,6 +154,14 @@ BEGIN
       current_setting('max_prepared_transactions') = '0')
     AND pg_notification_queue_usage() < 0.5
   THEN
+    -- Transactions that notify commit one at a time, which is slow with a distant standby. So a writer skips while another
+    -- has yet to commit its notification. With a lock for each second, a long transaction silences only those that began with it.
+    IF has_function_privilege('pg_try_advisory_xact_lock(bigint)'::regprocedure, 'EXECUTE') THEN
+      IF NOT pg_try_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA, date_part('epoch', now())::bigint)) THEN
+        RETURN NULL;
+      END IF;
+    END IF;
+
     -- A lone event lets the next writer notify too, so the relay need not look again. After two events within 20 ms, all
     -- writers skip for 20 ms. An assignment costs less than PERFORM.
     ignored := setval($name${schema}.wake$name$, CASE WHEN at_ms < skip_until + 20 THEN at_ms + 20 ELSE at_ms - 1 END)::text
