@@ -29,16 +29,12 @@ const PAUSE_ASLEEP: Duration = Duration::from_secs(1);
 /// After this time, an unseen id is taken for a rollback, and writers are expected to notify again.
 const UNSEEN_FOR: Duration = Duration::from_secs(3);
 
-/// The outbox is busy once this many polls have seen writes without a break.
-const BUSY_POLLS: u32 = 20;
-/// With a long interval, fewer polls are enough: those that fit into this time, and one more.
-const BUSY_AFTER: Duration = Duration::from_millis(500);
-/// The shortest time without writes that counts as a break.
+/// The outbox is busy once polls have seen writes for this long without a break.
+const BUSY_AFTER: Duration = Duration::from_millis(300);
+/// A break is a time without writes of this many intervals, so that the reader's own pause of two intervals is none.
+const BREAK_INTERVALS: f64 = 2.4;
+/// The shortest break.
 const BREAK_MIN: Duration = Duration::from_millis(40);
-/// A break also lasts this many intervals, so that the reader's own pause of two intervals is none.
-const BREAK_INTERVALS: u32 = 3;
-/// A reader that a notification has woken has paused for only one interval of its own accord.
-const BREAK_INTERVALS_NOTIFIED: u32 = 2;
 
 /// The duration of the wake lease. After a relay crashes, writers skip `NOTIFY` for at most this long.
 pub(super) const WAKE_LEASE: Duration = Duration::from_secs(5);
@@ -120,8 +116,8 @@ pub(super) struct PollPacer {
     written_at: Instant,
     /// When a poll last found events.
     found_at: Option<Instant>,
-    /// The polls that have seen writes since the last break.
-    streak: u32,
+    /// When a poll first saw writes after the last break.
+    written_since: Option<Instant>,
 
     /// Whether writers skipped `NOTIFY` at the last poll or peek.
     writers_skip: bool,
@@ -142,7 +138,7 @@ impl PollPacer {
             polled_at: None,
             written_at: now,
             found_at: None,
-            streak: 0,
+            written_since: None,
             writers_skip: false,
             is_notified: true,
             unannounced_at: None,
@@ -151,7 +147,13 @@ impl PollPacer {
     }
 
     fn is_busy(&self) -> bool {
-        self.streak >= BUSY_POLLS || self.interval * self.streak.saturating_sub(1) >= BUSY_AFTER
+        self.written_since.is_some_and(|since| self.written_at - since >= BUSY_AFTER)
+    }
+
+    /// The configured interval, which a saturated server stretches while the outbox is busy.
+    fn current_interval(&self) -> Duration {
+        let slowdown = if self.is_busy() { self.responses.extra() * SLOWDOWN_FACTOR } else { Duration::ZERO };
+        slowdown.min(INTERVAL_MAX).max(self.interval)
     }
 
     /// The time before which a notification causes no poll. Events that follow each other closely then share one.
@@ -171,6 +173,8 @@ impl PollPacer {
     /// Records what a poll or a peek has seen, and returns what to do with the wake lease. `now` is the start of that
     /// poll or peek.
     pub(super) fn observe(&mut self, now: Instant, seen: Observation) -> WakeAction {
+        let is_break = now - self.written_at >= self.current_interval().mul_f64(BREAK_INTERVALS).max(BREAK_MIN);
+
         if let Some(took) = seen.took {
             self.responses.record(took);
             self.polled_at = Some(now);
@@ -180,21 +184,16 @@ impl PollPacer {
         }
         self.unseen.record(now, seen);
 
-        let was_notified = std::mem::take(&mut self.is_notified);
-        let is_announced = was_notified || self.writers_skip || seen.writers_skip;
+        let is_announced = std::mem::take(&mut self.is_notified) || self.writers_skip || seen.writers_skip;
         if seen.drawn > 0 && seen.events > 0 && !is_announced {
             self.unannounced_at = Some(now);
         }
 
-        // While writers skip, the reader has not slept, so only an empty poll shows a break.
         let has_writes = seen.drawn > 0 || seen.events > 0;
-        let break_intervals = if was_notified { BREAK_INTERVALS_NOTIFIED } else { BREAK_INTERVALS };
-        let is_quiet = now - self.written_at >= BREAK_MIN.max(self.interval * break_intervals);
-        let is_break = is_quiet && !(has_writes && self.writers_skip);
         self.writers_skip = seen.writers_skip;
 
         if is_break {
-            self.streak = 0;
+            self.written_since = None;
             self.wake_renewed_at = None;
         }
         if !has_writes {
@@ -202,7 +201,7 @@ impl PollPacer {
         }
 
         self.written_at = now;
-        self.streak = self.streak.saturating_add(1);
+        self.written_since.get_or_insert(now);
         if self.is_busy() && self.wake_renewed_at.is_none_or(|at| now - at >= WAKE_RENEW_INTERVAL) {
             self.wake_renewed_at = Some(now);
             return WakeAction::Hold;
@@ -213,9 +212,9 @@ impl PollPacer {
     /// The time from `now`, the start of the last poll, to the next one. `readers` poll this outbox together.
     /// `is_listening` says whether the reader can rely on notifications.
     pub(super) fn pause(&self, now: Instant, readers: u32, is_listening: bool) -> Duration {
-        let interval = (INTERVAL_PER_READER * readers).min(INTERVAL_MAX).max(self.interval);
+        let interval = (INTERVAL_PER_READER * readers).min(INTERVAL_MAX).max(self.current_interval());
         if self.is_busy() {
-            return (self.responses.extra() * SLOWDOWN_FACTOR).min(INTERVAL_MAX).max(interval);
+            return interval;
         }
 
         let quiet = now - self.written_at;

@@ -179,16 +179,18 @@ fn a_writer_that_has_skipped_its_notification_is_found() {
 
 #[test]
 fn a_saturated_server_is_polled_less_often_but_not_a_distant_one() {
-    let now = Instant::now();
+    let mut now = Instant::now();
     let mut pacer = PollPacer::new(now, INTERVAL);
     let mut pause_after = |took_ms: u64| {
         pacer.observe(
             now,
             Observation { drawn: 1, events: 1, writers_skip: true, took: Some(Duration::from_millis(took_ms)) },
         );
-        pacer.pause(now, 1, true).as_millis()
+        let pause = pacer.pause(now, 1, true);
+        now += pause;
+        pause.as_millis()
     };
 
-    assert_eq!([3; 20].map(&mut pause_after)[19], 5);
+    assert_eq!([3; 40].map(&mut pause_after)[39], 5);
     assert_eq!([50, 3, 5, 5, 50, 50, 3].map(pause_after), [5, 5, 5, 32, 32, 64, 5]);
 }
