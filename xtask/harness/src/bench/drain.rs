@@ -1,6 +1,7 @@
 //! Draining a backlog into Kafka.
 //!
-//! The rate is measured between 50% and 95% of the backlog, when a JVM is warm, from the topic's end offsets.
+//! The rates come from the topic's end offsets. One is for the whole backlog, including the start. The other is measured between
+//! 50% and 95% of it, when a JVM is warm.
 //! Deliveries are audited afterwards, so that the consumer does not compete with the relay.
 
 use super::{Scale, report, round};

@@ -6,6 +6,7 @@ mod counted;
 mod delayed;
 mod drain;
 mod end_to_end;
+mod growth;
 mod meter;
 mod mongodb;
 mod operations;
@@ -13,11 +14,14 @@ mod orders;
 mod peers;
 mod pgbench;
 mod polling;
+mod rebuild;
 mod receive;
 mod reconcile;
 mod registry;
 mod schedule;
 mod sinks;
+mod site;
+mod sizes;
 mod tenants;
 mod workers;
 
@@ -59,6 +63,12 @@ pub(crate) enum Scenario {
     Orders,
     /// PostgreSQL's instructions for each step from `publish` to a closed lease. It needs valgrind
     Counted,
+    /// The costs that must stay flat: with slow commits, beside an open snapshot, and with many consumers
+    Growth,
+    /// Rate and memory of `postbox consumers add --since all`
+    Rebuild,
+    /// The time of each command and of each call of the dashboard, with a short and a long queue
+    Sizes,
     /// Time and memory of `postbox reconcile`, compared with the drain of the same events
     Reconcile,
     /// Search times as the outbox grows, the write cost of search indexes, and the drain rate with the dashboard open
@@ -166,6 +176,9 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Workers => Box::pin(workers::run(scale)).await,
         Scenario::Orders => orders::run(scale),
         Scenario::Counted => Box::pin(counted::run(scale)).await,
+        Scenario::Growth => Box::pin(growth::run(scale)).await,
+        Scenario::Rebuild => rebuild::run(scale),
+        Scenario::Sizes => sizes::run(scale),
         Scenario::Reconcile => reconcile::run(scale).await,
         Scenario::Operations => operations::run(scale).await,
         Scenario::Tenants => Box::pin(tenants::run(scale)).await,

@@ -1,9 +1,10 @@
 //! `cargo x bench orders`: the README's path from placing an order to its committed invoice, under `postbox run` with the
 //! Go library, beside River. Each measurement has a new database.
 
+use super::site::Site;
 use super::{Scale, line, median, round};
 use crate::machine::{TICK_US, process_tree_ticks};
-use crate::world::{Setup, postbox, start_postgres};
+use crate::world::{Setup, start_postgres};
 use crate::{builds, shell};
 use anyhow::{Context, Result, ensure};
 use postbox_testkit::services::Postgres;
@@ -11,11 +12,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
-/// River is a job queue for Go, and `river-5ms` shortens its pause between fetches. With `no-queue`, the writer bills its
-/// own order in a second transaction.
-const CONTENDERS: [&str; 4] = ["postbox", "river", "river-5ms", "no-queue"];
-/// Orders per second. 0 stands for as many as possible.
-const RATES: [u64; 3] = [20, 200, 0];
+/// River is a job queue for Go, and `river-5ms` shortens its pause between fetches. `postbox-batch` applies up to 16 events in
+/// a transaction. With `no-queue`, the writer bills its own order in a second transaction.
+const CONTENDERS: [&str; 5] = ["postbox", "postbox-batch", "river", "river-5ms", "no-queue"];
+/// A rate of 0 stands for as many as possible.
+const LOADS: [Load; 4] = [
+    Load { orders_per_s: 20, consumers: 1 },
+    Load { orders_per_s: 200, consumers: 1 },
+    Load { orders_per_s: 100, consumers: 5 },
+    Load { orders_per_s: 0, consumers: 1 },
+];
 const TIME: Duration = Duration::from_secs(15);
 
 const CREATE_TABLES: &str = "CREATE TABLE orders (id bigint PRIMARY KEY, placed_at timestamptz DEFAULT now());
@@ -30,6 +36,13 @@ const SUMMARIZE: &str = "SELECT count(*), count(DISTINCT o.id),
     JOIN invoices i ON i.order_id = o.id
     CROSS JOIN pg_xact_commit_timestamp(i.xmin) billed_at
     WHERE o.id >= 0";
+
+#[derive(Clone, Copy)]
+struct Load {
+    orders_per_s: u64,
+    /// Each writes an invoice for every order. River has a job for each.
+    consumers: u64,
+}
 
 struct Bench {
     server: Postgres,
@@ -51,12 +64,12 @@ pub(super) fn run(scale: Scale) -> Result<()> {
         scale,
     };
 
-    for rate in RATES {
+    for load in LOADS {
         let mut results = CONTENDERS.map(|_| Vec::new());
         // The contenders take turns within each round, so that a slow period of the machine does not hit only one of them.
         for _ in 0..scale.rounds(3) {
             for (contender, rounds) in CONTENDERS.iter().zip(&mut results) {
-                rounds.push(bench.measure(contender, rate)?);
+                rounds.push(bench.measure(contender, load)?);
             }
         }
 
@@ -65,7 +78,8 @@ pub(super) fn run(scale: Scale) -> Result<()> {
             let figures = vec![
                 ("scenario", "orders".into()),
                 ("contender", contender.into()),
-                ("rate", (rate > 0).then_some(rate).into()),
+                ("rate", (load.orders_per_s > 0).then_some(load.orders_per_s).into()),
+                ("consumers", load.consumers.into()),
                 ("database_cpu_ms_per_event", median_of(|it| it.cpu_ms_per_event)),
                 ("latency_ms_median", median_of(|it| it.latency_ms)),
                 ("events_per_s", median_of(|it| it.events_per_s)),
@@ -77,31 +91,28 @@ pub(super) fn run(scale: Scale) -> Result<()> {
 }
 
 impl Bench {
-    fn measure(&self, contender: &str, rate: u64) -> Result<Measurement> {
-        let url = self.server.create_database();
-        let database = url.rsplit('/').next().unwrap_or_default();
-        self.server.execute(database, CREATE_TABLES)?;
+    fn measure(&self, contender: &str, Load { orders_per_s: rate, consumers }: Load) -> Result<Measurement> {
+        let site = Site::create(&self.server, &self.relay)?;
+        site.sql(CREATE_TABLES)?;
 
-        let folder = tempfile::tempdir()?;
         let application = shell::root().join("clients/go/build/orders").display().to_string();
-        let mut command = match contender {
-            "postbox" => postbox(&self.relay, folder.path(), &["run", "--setup", "--", &application]),
-            _ => Command::new(application),
-        };
+        let is_postbox = contender.starts_with("postbox");
+        let mut command =
+            if is_postbox { site.postbox(&["run", "--", &application]) } else { Command::new(application) };
 
         // `scale` applies the command line's options, such as `--small`, to these defaults.
         let orders = if rate == 0 { self.scale.events(10_000) } else { rate * self.scale.time(TIME).as_secs().max(1) };
-        command.args([contender, &rate.to_string(), &orders.to_string(), &self.scale.size.to_string()]);
-        command.env("DATABASE_URL", &url);
+        command.arg(contender).args([rate, orders, self.scale.size as u64, consumers].map(|number| number.to_string()));
+        command.env("DATABASE_URL", &site.url);
         let cpu_us = self.server_cpu_us(command)?;
 
-        let summary = self.server.execute(database, SUMMARIZE)?.concat();
+        let summary = site.sql(SUMMARIZE)?;
         let number = |column: usize| summary[column].as_deref().unwrap_or_default().parse::<f64>();
         let orders = orders as f64;
-        ensure!(number(0)? == orders && number(1)? == orders, "{contender}: not every order has exactly one invoice");
+        let is_complete = number(0)? == orders * consumers as f64 && number(1)? == orders;
+        ensure!(is_complete, "{contender}: not every order has exactly one invoice from each consumer");
 
-        // Drop the database, because its autovacuum would count towards the next contender's CPU time.
-        self.server.execute("postgres", &format!("DROP DATABASE {database} WITH (FORCE)"))?;
+        site.remove()?;
         Ok(Measurement {
             cpu_ms_per_event: cpu_us as f64 / 1e3 / orders,
             latency_ms: number(2)? * 1e3,

@@ -1,7 +1,8 @@
 // This program runs one contender of `cargo x bench orders`. It places orders in the database DATABASE_URL, and bills
 // each of them. It prints "begin" after its warm-up, whose orders have negative ids, and "end" after the last invoice.
 //
-// Usage: orders MODE RATE ORDERS BYTES. With the rate 0, it places the orders as fast as it can.
+// Usage: orders MODE RATE ORDERS BYTES CONSUMERS. With the rate 0, it places the orders as fast as it can. Each
+// consumer bills every order.
 package main
 
 import (
@@ -23,6 +24,7 @@ import (
 const (
 	writers      = 8
 	handlers     = 16
+	batch        = 16
 	warmUpOrders = 400
 	patience     = time.Minute
 )
@@ -36,10 +38,11 @@ type order struct {
 type publisher func(ctx context.Context, tx pgx.Tx, placed order) error
 
 type shop struct {
-	pool    *pgxpool.Pool
-	note    string
-	publish publisher
-	billed  chan struct{}
+	pool      *pgxpool.Pool
+	note      string
+	consumers int
+	publish   publisher
+	billed    chan struct{}
 }
 
 func main() {
@@ -47,19 +50,23 @@ func main() {
 	rate := must(strconv.Atoi(os.Args[2]))
 	orders := must(strconv.Atoi(os.Args[3]))
 	size := must(strconv.Atoi(os.Args[4]))
+	consumers := must(strconv.Atoi(os.Args[5]))
 
 	config := must(pgxpool.ParseConfig(os.Getenv("DATABASE_URL")))
-	config.MaxConns = writers + handlers + 4
+	config.MaxConns = int32(writers + handlers + 4*consumers)
 	s := &shop{
-		pool:   must(postboxpgx.NewPoolWithConfig(ctx, config)),
-		note:   strings.Repeat("x", size),
-		billed: make(chan struct{}, warmUpOrders+orders),
+		pool:      must(postboxpgx.NewPoolWithConfig(ctx, config)),
+		note:      strings.Repeat("x", size),
+		billed:    make(chan struct{}, (warmUpOrders+orders)*consumers),
+		consumers: consumers,
 	}
 
 	stop := func() {}
 	switch mode := os.Args[1]; mode {
 	case "postbox":
-		s.publish, stop = startPostbox(ctx, s)
+		s.publish, stop = startPostbox(ctx, s, 1)
+	case "postbox-batch":
+		s.publish, stop = startPostbox(ctx, s, batch)
 	case "river":
 		s.publish, stop = startRiver(ctx, s, 0)
 	case "river-5ms":
@@ -92,7 +99,7 @@ func (s *shop) run(ctx context.Context, first, count, rate int) {
 	}
 	running.Wait()
 
-	for range count {
+	for range count * s.consumers {
 		select {
 		case <-s.billed:
 		case <-time.After(patience):
@@ -110,7 +117,9 @@ func (s *shop) place(ctx context.Context, placed order) {
 	check(tx.Commit(ctx))
 
 	if s.publish == nil {
-		check(pgx.BeginFunc(ctx, s.pool, func(tx pgx.Tx) error { return s.bill(ctx, tx, placed) }))
+		for range s.consumers {
+			check(pgx.BeginFunc(ctx, s.pool, func(tx pgx.Tx) error { return s.bill(ctx, tx, placed) }))
+		}
 	}
 }
 

@@ -15,17 +15,19 @@ func (o order) EventMeta() postbox.Meta {
 	return postbox.Meta{Type: "order.placed", AggregateType: "order", AggregateID: strconv.Itoa(o.ID)}
 }
 
-func startPostbox(ctx context.Context, s *shop) (publish publisher, stop func()) {
+func startPostbox(ctx context.Context, s *shop, batch int) (publish publisher, stop func()) {
 	client := postbox.New(postboxpgx.Driver(s.pool), nil)
-
-	consumer := client.NewConsumer("billing", &postbox.ConsumerConfig{Concurrency: handlers})
-	postbox.Handle(consumer, func(ctx context.Context, tx pgx.Tx, placed order, _ *postbox.Message) error {
-		return s.bill(ctx, tx, placed)
-	})
-
 	ctx, cancel := context.WithCancel(ctx)
 	var running sync.WaitGroup
-	running.Go(func() { check(consumer.Run(ctx)) })
+
+	for n := range s.consumers {
+		config := &postbox.ConsumerConfig{Concurrency: handlers, Batch: batch}
+		consumer := client.NewConsumer("billing"+strconv.Itoa(n), config)
+		postbox.Handle(consumer, func(ctx context.Context, tx pgx.Tx, placed order, _ *postbox.Message) error {
+			return s.bill(ctx, tx, placed)
+		})
+		running.Go(func() { check(consumer.Run(ctx)) })
+	}
 
 	publish = func(ctx context.Context, tx pgx.Tx, placed order) error {
 		_, err := client.Publish(ctx, tx, postbox.EventOf(placed))

@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"slices"
 	"time"
 
 	"github.com/jackc/pgx/v5"
@@ -10,8 +11,8 @@ import (
 	"github.com/riverqueue/river/rivermigrate"
 )
 
-// River's quick start has this number. By default, a worker starts at most ten jobs a second.
-const riverWorkers = 100
+// By default, a worker starts at most ten jobs a second, so fewer workers would limit River's rate.
+const riverWorkers = 1_000
 
 func (order) Kind() string { return "order" }
 
@@ -39,7 +40,8 @@ func startRiver(ctx context.Context, s *shop, cooldown time.Duration) (publish p
 	check(client.Start(ctx))
 
 	publish = func(ctx context.Context, tx pgx.Tx, placed order) error {
-		_, err := client.InsertTx(ctx, tx, placed, nil)
+		jobs := slices.Repeat([]river.InsertManyParams{{Args: placed}}, s.consumers)
+		_, err := client.InsertManyTx(ctx, tx, jobs)
 		return err
 	}
 	return publish, func() { check(client.Stop(ctx)) }

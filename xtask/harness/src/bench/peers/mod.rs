@@ -70,7 +70,7 @@ struct Comparison {
 }
 
 pub(super) async fn run(scale: Scale) -> Result<()> {
-    let events = scale.events(if scale.small { 90_000 } else { 500_000 });
+    let events = scale.events(if scale.small { 90_000 } else { 1_000_000 });
     let rounds = scale.rounds(3);
     ensure!(events > 0 && rounds > 0 && scale.rate > 0, "--events, --rounds and --rate must be at least 1");
 
@@ -167,6 +167,7 @@ impl Comparison {
         self.decoded_per_s.extend(decoded_per_s);
         for (peer, drained) in drains {
             self.add(peer, "events_per_s", drained.events_per_s);
+            self.add(peer, "whole_backlog_per_s", drained.overall_per_s);
             self.add(peer, "cpu_us_per_event", drained.cpu_us_per_event);
             self.add(peer, "rss_mb", drained.rss_mb);
         }
