@@ -128,7 +128,7 @@ fn lost_lanes(dialect: Dialect, schema: &str, version: i32) -> Fault {
     );
 
     let (change, fix_sql) = match dialect {
-        Dialect::Postgres => ("rebuilt its lanes", vec![rebuild_postgres_lanes_sql(schema, &heads)]),
+        Dialect::Postgres => ("rebuilt its lanes", rebuild_postgres_lanes_sql(schema, &heads)),
         Dialect::MySql => (
             "rebuilt its lanes; if any event may have been applied, it is dead now, and in `postbox events list`",
             rebuild_mysql_lanes_sql(schema, &heads, version),
@@ -143,21 +143,29 @@ fn lost_lanes(dialect: Dialect, schema: &str, version: i32) -> Fault {
 }
 
 /// A lease lists its lanes, so they stay leased. The next worker blocks a lane whose first event is dead.
-fn rebuild_postgres_lanes_sql(schema: &str, heads: &str) -> String {
-    format!(
-        "INSERT INTO {schema}.queue_lane (consumer, lane, head, due_at)
-         SELECT h.consumer, h.lane, h.id,
-           CASE
-             WHEN (h.consumer, h.lane) NOT IN (SELECT s.consumer, unnest(s.lanes) FROM {schema}.queue_lease s)
-             THEN (
-               SELECT greatest(e.retry_at, now())
-               FROM {schema}.queue e
-               WHERE e.consumer = h.consumer AND e.lane = h.lane AND e.id = h.id)
-           END
+fn rebuild_postgres_lanes_sql(schema: &str, heads: &str) -> Vec<String> {
+    let due_at = format!(
+        "CASE
+           WHEN (h.consumer, h.lane) NOT IN (SELECT s.consumer, unnest(s.lanes) FROM {schema}.queue_lease s)
+           THEN (
+             SELECT greatest(e.retry_at, now())
+             FROM {schema}.queue e
+             WHERE e.consumer = h.consumer AND e.lane = h.lane AND e.id = h.id)
+         END"
+    );
+
+    let lower_heads = format!(
+        "UPDATE {schema}.queue_lane
+         SET head = h.id, due_at = {due_at}
          FROM ({heads}) h
-         ON CONFLICT (consumer, lane) DO UPDATE
-         SET head = excluded.head, due_at = excluded.due_at"
-    )
+         WHERE queue_lane.consumer = h.consumer AND queue_lane.lane = h.lane"
+    );
+    let add_lanes = format!(
+        "INSERT INTO {schema}.queue_lane (consumer, lane, head, due_at)
+         SELECT h.consumer, h.lane, h.id, {due_at}
+         FROM ({heads}) h"
+    );
+    vec![lower_heads, add_lanes]
 }
 
 /// Only the lanes said which events a lease covers. So if a handler has committed, any event without a lane may be applied.

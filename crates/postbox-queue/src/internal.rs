@@ -7,7 +7,7 @@ pub use crate::database::version::is_outdated_queue;
 pub use crate::error::RequestError;
 pub use crate::operations::backfill::{BackfillPlan, BackfillRequest};
 pub use crate::operations::checks::foreign_routines_sql;
-pub use crate::operations::editor::{RosterEditor, TakeBackPlan};
+pub use crate::operations::editor::{COMMAND_PAUSE_REASON, RosterEditor, TakeBackPlan};
 pub use crate::operations::lists::Lists;
 pub use crate::operations::relocation::{Relocation, Stage, wait_until_delivered};
 pub use crate::operations::resolve::REUSED_ID;

@@ -4,7 +4,7 @@
 //! The client libraries' workers send heartbeats. A worker that calls the SQL function `take` is known only by its
 //! leases.
 
-use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
+use crate::database::queue::Queue;
 use crate::roster::heartbeats::SILENCE_MAX;
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
@@ -83,6 +83,7 @@ impl Running {
 }
 
 impl Queue {
+    /// Leaves out `unhandled` and `aside`, which take a scan of the queue.
     pub(super) async fn work(&self, consumer: &str) -> Result<Work, SourceError> {
         let name = self.dialect.literal(consumer);
         let mut work = self.totals(&name).await?;
@@ -112,8 +113,7 @@ impl Queue {
         let silence = SILENCE_MAX.as_secs();
         // `queue_applied` has one row for each batch on PostgreSQL, and one for each event on MySQL.
         let applied = if self.dialect == Dialect::Postgres { "sum(cardinality(event_ids))" } else { "count(*)" };
-        // An event without a handler has the state `suspect` and the outcome `unhandled`. The last column is 1 if a
-        // lane has been due for `SILENCE_MAX`.
+        // The last column is 1 if a lane has been due for `SILENCE_MAX`.
         let read_totals = format!(
             "SELECT
                (SELECT failures FROM {schema}.queue_counter WHERE consumer = {name}),
@@ -121,33 +121,20 @@ impl Queue {
                (SELECT {applied}
                 FROM {schema}.queue_applied
                 WHERE consumer = {name} AND applied_at > {now} - INTERVAL '{RATE_WINDOW_S}' SECOND),
-               (SELECT count(*)
-                FROM {schema}.queue
-                WHERE consumer = {name} AND state = 'suspect' AND last_outcome = 'unhandled'),
                (SELECT 1
                 FROM {schema}.queue_lane
                 WHERE consumer = {name} AND due_at < {now} - INTERVAL '{silence}' SECOND
                 ORDER BY due_at
-                LIMIT 1);
-             SELECT {event_type}, count(*)
-             FROM {schema}.queue
-             WHERE consumer = {name} AND {HAS_STEPPED_ASIDE}
-             GROUP BY 1",
-            event_type = self.dialect.exact("event_type"),
+                LIMIT 1)"
         );
 
         let rows = self.query(ACTION, read_totals).await?;
         let row = &rows[0];
         Ok(Work {
-            aside: rows[1..]
-                .iter()
-                .map(|row| Ok((row.text(0), row.int(1)?.unsigned_abs())))
-                .collect::<Result<_, SourceError>>()?,
             failures: row.int(0)?.unsigned_abs(),
             ignored: row.int(1)?.unsigned_abs(),
             rate: row.int(2)? as f64 / f64::from(RATE_WINDOW_S),
-            unhandled: row.int(3)?.unsigned_abs(),
-            needs_worker: row.flag(4)?,
+            needs_worker: row.flag(3)?,
             ..Work::default()
         })
     }

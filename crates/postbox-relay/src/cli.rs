@@ -18,7 +18,6 @@ use crate::console;
 use crate::failure::Failure;
 use crate::service::{ErrorKind, Service, with_stored_consumers};
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -132,7 +131,7 @@ enum Command {
 /// Runs the `postbox` command line with this process's arguments and environment.
 pub fn main() -> ExitCode {
     // An invalid environment is reported later, when the command reads it again.
-    let format = log_format(config_argument().as_deref(), &environment().unwrap_or_default());
+    let format = log_format(config_argument().as_deref(), &config::environment().unwrap_or_default());
     console::set_format(format);
 
     let outcome = match parse_arguments() {
@@ -178,15 +177,15 @@ impl Cli {
         let file = self.config.as_deref();
         match &self.command {
             Command::Config(config::Command::Default) => config::print_default(),
-            Command::Config(config::Command::Print) => config::print_effective(file, &environment()?),
+            Command::Config(config::Command::Print) => config::print_effective(file, &config::environment()?),
             Command::Schema(schema::Command::Check(args)) => schema::check(args),
-            Command::Import(import::Command::Debezium(args)) => import::debezium(args, &environment()?),
+            Command::Import(import::Command::Debezium(args)) => import::debezium(args, &config::environment()?),
             Command::Completions(args) => completions::run(Cli::command(), args),
             Command::Man(args) => man::run(Cli::command(), args),
             Command::Init(args) => init::run(args),
             Command::Run(_) if self.run_role.is_none() => return block_on(run::supervisor::run()),
             Command::Run(args) if self.run_role == Some(Role::Launcher) => return Ok(run::launcher::run(args)),
-            _ => return self.run_for_selection(&config::load(file, &environment()?)?),
+            _ => return self.run_for_selection(&config::load(file, &config::environment()?)?),
         }?;
         Ok(ExitCode::SUCCESS)
     }
@@ -332,23 +331,6 @@ impl Command {
         }?;
         Ok(ExitCode::SUCCESS)
     }
-}
-
-/// The environment. Unrelated variables that are not UTF-8 are skipped.
-pub(crate) fn environment() -> Result<BTreeMap<String, String>, Failure> {
-    let mut environment = BTreeMap::new();
-    for (name, value) in std::env::vars_os() {
-        match (name.into_string(), value.into_string()) {
-            (Ok(name), Ok(value)) => {
-                environment.insert(name, value);
-            }
-            (Ok(name), Err(_)) if name.starts_with("POSTBOX_") || name == "DATABASE_URL" => {
-                return Err(Failure::usage(format!("environment variable {name}: its value is not UTF-8")));
-            }
-            _ => {}
-        }
-    }
-    Ok(environment)
 }
 
 fn block_on<T>(command: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {

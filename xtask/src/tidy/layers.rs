@@ -66,6 +66,7 @@ const STACKS: &[Stack] = &[
             &["advice", "options"],
             &["decode", "stream"],
             &["targets"],
+            &["ignoring"],
             &["queues"],
             &["capacity"],
             &["broker", "direct"],

@@ -3668,16 +3668,18 @@ COMMIT;
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
 -- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
+-- have a rate, and a type waits in an outage. A stream records an ignored event once. The routines in removed.sql only fail
+-- with their upgrade step.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
 SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
 
 ALTER TABLE `postbox`.queue_consumer
-  ADD COLUMN is_new      boolean NOT NULL DEFAULT FALSE,
-  ADD COLUMN may_replace varbinary(255),
-  ADD COLUMN rate        varbinary(16);
+  ADD COLUMN is_new         boolean NOT NULL DEFAULT FALSE,
+  ADD COLUMN may_replace    varbinary(255),
+  ADD COLUMN rate           varbinary(16),
+  ADD COLUMN is_backfilling boolean NOT NULL DEFAULT FALSE;
 
 ALTER TABLE `postbox`.queue_counter
   ADD COLUMN late_at  datetime(6),
@@ -3687,6 +3689,9 @@ ALTER TABLE `postbox`.queue_worker
   ADD COLUMN timeout_ms int,
   ADD COLUMN refused    mediumtext,
   ADD COLUMN rate       varbinary(16);
+
+ALTER TABLE `postbox`.queue_ignored
+  ADD COLUMN consumers mediumblob;
 
 SET lock_wait_timeout = @postbox_lock_wait;
 
@@ -4346,7 +4351,11 @@ BEGIN
 
   SELECT max(left(e.event_type, 255)) INTO type
   FROM `postbox`.queue e
-  WHERE e.consumer = who AND e.lane = this AND e.id = place;
+  WHERE e.consumer = who AND e.lane = this AND e.id = place
+    AND (e.attempts <= 1 OR EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_outage w
+      WHERE w.consumer = who AND w.event_type = CAST(left(e.event_type, 255) AS BINARY) AND w.since IS NOT NULL));
 
   -- MySQL assigns from left to right, so `since` sees the new lanes.
   IF type IS NOT NULL THEN
@@ -5984,5 +5993,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 8, '865484c506f07fcf', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 8, '17acb021abcc2cb1', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

@@ -6153,8 +6153,9 @@ DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 10) THEN
 IF ARRAY[
   'column queue_consumer.is_new', 'column queue_consumer.may_replace', 'column queue_consumer.rate',
-  'column queue_counter.late_at', 'column queue_counter.paced_us', 'column queue_worker.timeout_ms',
-  'column queue_worker.refused', 'column queue_worker.rate', 'column queue_outage.consumer',
+  'column queue_consumer.is_backfilling', 'column queue_counter.late_at', 'column queue_counter.paced_us',
+  'column queue_worker.timeout_ms', 'column queue_worker.refused', 'column queue_worker.rate',
+  'column queue_ignored.consumers', 'key queue_lane.PRIMARY', 'column queue_outage.consumer',
   'column queue_outage.event_type', 'column queue_outage.lanes', 'column queue_outage.lane',
   'column queue_outage.id', 'column queue_outage.failed_at', 'column queue_outage.since',
   'column queue_outage.probe', 'column queue_outage.probed_at', 'column queue_outage.retried_at',
@@ -6193,7 +6194,8 @@ EXECUTE $step$
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
 -- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
+-- have a rate, and a type waits in an outage. A busy lane's cost stays flat beside an open snapshot, and a stream records an
+-- ignored event once. The routines in removed.sql only fail with their upgrade step.
 
 -- The view comes before its table, because its readers lock them in that order.
 CREATE OR REPLACE VIEW "postbox".queue_event AS
@@ -6248,9 +6250,10 @@ CROSS JOIN LATERAL (
 ) done (applied_at);
 
 ALTER TABLE "postbox".queue_consumer
-  ADD COLUMN is_new      boolean NOT NULL DEFAULT false,
-  ADD COLUMN may_replace text COLLATE "C",
-  ADD COLUMN rate        text;
+  ADD COLUMN is_new         boolean NOT NULL DEFAULT false,
+  ADD COLUMN may_replace    text COLLATE "C",
+  ADD COLUMN rate           text,
+  ADD COLUMN is_backfilling boolean NOT NULL DEFAULT false;
 
 ALTER TABLE "postbox".queue_counter
   ADD COLUMN late_at  timestamptz,
@@ -6260,6 +6263,14 @@ ALTER TABLE "postbox".queue_worker
   ADD COLUMN timeout_ms integer,
   ADD COLUMN refused    jsonb,
   ADD COLUMN rate       text;
+
+ALTER TABLE "postbox".queue_ignored
+  ADD COLUMN consumers text;
+
+-- The new name makes a routine of the earlier version fail, if it is still running and expects the old key.
+ALTER TABLE "postbox".queue_lane
+  DROP CONSTRAINT queue_lane_pkey,
+  ADD CONSTRAINT queue_lane_head PRIMARY KEY (consumer, lane, head);
 
 -- Finds the events that a backfill has placed.
 CREATE INDEX queue_past ON "postbox".queue (consumer, event_id)
@@ -6987,6 +6998,167 @@ BEGIN
 
   RETURN older IS NULL;
 END $body$;
+CREATE FUNCTION "postbox".queue_open_lanes(consumer text, lanes uuid[], heads bigint[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  lowered integer[];
+  this    integer;
+BEGIN
+  -- A lane's newest version usually has the highest head.
+  WITH locked AS MATERIALIZED (
+    SELECT n, (
+      SELECT l.head
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = consumer AND l.lane = lanes[n]
+      ORDER BY l.head DESC
+      LIMIT 1
+      FOR UPDATE) AS head
+    FROM generate_series(1, cardinality(lanes)) n),
+  added AS (
+    INSERT INTO "postbox".queue_lane (consumer, lane, head)
+    SELECT consumer, lanes[k.n], heads[k.n]
+    FROM locked k
+    WHERE k.head IS NULL)
+  SELECT array_agg(k.n) INTO lowered
+  FROM locked k
+  WHERE heads[k.n] < k.head;
+
+  FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
+    UPDATE "postbox".queue_lane l
+    SET head = heads[this], due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
+    WHERE l.consumer = consumer AND l.lane = lanes[this];
+  END LOOP;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_append(consumer text, lane uuid, id bigint)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  new_id bigint;
+BEGIN
+  UPDATE "postbox".queue_receiver r
+  SET last_id = r.last_id + 1
+  WHERE r.consumer = consumer
+  RETURNING r.last_id INTO STRICT new_id;
+
+  UPDATE "postbox".queue e
+  SET id = new_id, state = 'suspect', attempts = 0, retry_at = NULL
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+
+  PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[new_id]);
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_promote(consumer text, lane uuid, through bigint, last_id bigint)
+RETURNS integer
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  -- The last number that has entered the lane.
+  seq   bigint := coalesce((
+    SELECT p.seq
+    FROM "postbox".queue_position p
+    WHERE p.consumer = consumer AND p.lane = lane), 0);
+  moved integer := 0;
+  early record;
+BEGIN
+  FOR early IN
+    SELECT e.id, e.aggregate_seq
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.lane = lane AND e.state = 'early'
+    ORDER BY e.aggregate_seq, e.id
+  LOOP
+    EXIT WHEN early.aggregate_seq > through AND early.aggregate_seq - 1 > seq;
+
+    IF early.aggregate_seq <= seq THEN
+      UPDATE "postbox".queue e
+      SET state = 'skipped', error = 'the aggregate has already passed this aggregate_seq'
+      WHERE e.consumer = consumer AND e.lane = lane AND e.id = early.id;
+      CONTINUE;
+    END IF;
+
+    seq := early.aggregate_seq;
+    moved := moved + 1;
+
+    -- An event that arrived with an error becomes dead when its turn comes.
+    UPDATE "postbox".queue e
+    SET id = last_id + moved,
+      state = CASE
+        WHEN e.error IS NULL THEN 'new'
+        WHEN (
+          SELECT c.dead_blocks
+          FROM "postbox".queue_consumer c
+          WHERE c.consumer = consumer
+        ) THEN 'dead'
+        ELSE 'skipped'
+      END
+    WHERE e.consumer = consumer AND e.lane = lane AND e.id = early.id;
+  END LOOP;
+
+  IF moved > 0 THEN
+    INSERT INTO "postbox".queue_position (consumer, lane, seq)
+    VALUES (consumer, lane, seq)
+    ON CONFLICT ON CONSTRAINT queue_position_pkey DO UPDATE
+    SET seq = excluded.seq;
+
+    PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[last_id + 1]);
+  END IF;
+
+  RETURN moved;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  addresses tid[];
+  removed   integer;
+BEGIN
+  -- The locks wait for a receiver that is adding to a lane, and the next statement has a new snapshot that shows those
+  -- events. That needs READ COMMITTED. The lanes are locked in the order of the array.
+  SELECT array_agg((
+    SELECT l.ctid
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = this
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE))
+  INTO addresses
+  FROM unnest(lanes) this;
+
+  DELETE FROM "postbox".queue_lane l
+  WHERE l.ctid = ANY (addresses)
+    AND (
+      SELECT e.id
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1) IS NULL;
+  GET DIAGNOSTICS removed = ROW_COUNT;
+
+  IF removed < cardinality(lanes) THEN
+    UPDATE "postbox".queue_lane l
+    SET (head, due_at) = (
+      SELECT e.id, CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1)
+    WHERE l.ctid = ANY (addresses);
+  END IF;
+END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_note_unhandled(
   consumer    text,
   event_type  text,
@@ -7192,10 +7364,7 @@ BEGIN
   FROM returned r;
 
   IF first_id IS NOT NULL THEN
-    INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-    VALUES (consumer, lane, first_id)
-    ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-    SET head = least(l.head, excluded.head), due_at = CASE WHEN excluded.head < l.head THEN now() ELSE l.due_at END;
+    PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[first_id]);
   END IF;
 
   IF has_late THEN
@@ -7480,6 +7649,8 @@ DECLARE
   last_id   bigint;
   fresh     uuid[];
   is_repeat boolean[];                           -- for each event; null if all are fresh
+  opened    uuid[];                              -- the lanes that get events, and the id of the first in each
+  heads     bigint[];
   this      uuid;
   past_ids  bigint[] := nullif(current_setting('postbox.past_ids', true), '');
 BEGIN
@@ -7551,16 +7722,16 @@ BEGIN
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
+  SELECT array_agg(first.lane), array_agg(first.id) INTO opened, heads
+  FROM (
+    SELECT s.lane, min(s.id) AS id
+    FROM stored s
+    WHERE s.state IN ('new', 'dead')
+    GROUP BY s.lane
+    ORDER BY s.lane) first;
+
   -- The lanes are locked last, because workers skip or wait for them until the commit.
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-  SELECT consumer, s.lane, min(s.id)
-  FROM stored s
-  WHERE s.state IN ('new', 'dead')
-  GROUP BY s.lane
-  ORDER BY s.lane
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = excluded.head, due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
-  WHERE excluded.head < l.head;
+  PERFORM "postbox".queue_open_lanes(consumer, opened, heads);
 
   last_id := last_id + total;
 
@@ -8459,6 +8630,10 @@ AS $body$
   SELECT $1, left(e.event_type, 255), ARRAY[$2], $2, $3
   FROM "postbox".queue e
   WHERE e.consumer = $1 AND e.lane = $2 AND e.id = $3
+    AND (e.attempts <= 1 OR EXISTS (
+      SELECT
+      FROM "postbox".queue_outage w
+      WHERE w.consumer = $1 AND w.event_type = left(e.event_type, 255) AND w.since IS NOT NULL))
   ON CONFLICT ON CONSTRAINT queue_outage_pkey DO UPDATE
   SET lanes = CASE WHEN o.since IS NULL THEN array_remove(o.lanes, $2) || $2 ELSE o.lanes END,
     since = coalesce(o.since, CASE WHEN cardinality(array_remove(o.lanes, $2)) >= 15 THEN now() END),
@@ -8715,7 +8890,9 @@ DECLARE
   setting text;
 BEGIN
   UPDATE "postbox".queue_lease s
-  SET state = 'started', started_by = pg_current_xact_id()
+  SET state = CASE WHEN s.refuses_commit THEN 'done' ELSE 'started' END,
+    ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
+    started_by = pg_current_xact_id()
   WHERE s.id = lease::uuid AND s.state = 'open'
   RETURNING s.ctid, s.refuses_commit, date_part('epoch', s.retry_at - s.taken_at) * 1000 INTO address, refuses, time_ms;
   IF NOT FOUND THEN
@@ -8751,6 +8928,7 @@ BEGIN
 
   -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
   IF refuses THEN
+    setting := set_config('postbox.lease_done', lease, true);
     EXECUTE
       $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT "postbox".queue_refuse_commit()$guard$;
   END IF;
@@ -8775,6 +8953,14 @@ BEGIN
     FROM "postbox".queue_lease s
     WHERE s.id = lease::uuid AND s.state = 'started'
     FOR UPDATE;
+  ELSIF current_setting('postbox.lease_done', true) = lease
+    AND current_setting('search_path') = current_setting('postbox.search_path')
+    AND clock_timestamp() < now() + interval '100 ms'
+    AND NOT at_commit
+  THEN
+    -- A slower handler needs a new ended_at, because the next dispatch_leases() looks only for leases that have just ended.
+    CLOSE guard;
+    RETURN true;
   ELSIF current_setting('transaction_read_only') = 'on' AND NOT at_commit THEN
     PERFORM "postbox".queue_finish_at_commit(lease);
     RETURN true;
@@ -9391,7 +9577,8 @@ BEGIN
       'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
       'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
       'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
-      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages')
+      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages',
+      'queue_open_lanes')
     JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
     CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
     WHERE c.oid = queue AND added.proacl IS NOT NULL
@@ -9401,7 +9588,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, '43affae62ab9708f', 7);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, '19083b0924462327', 7);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

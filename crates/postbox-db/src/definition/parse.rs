@@ -135,6 +135,9 @@ impl Parser {
 
         match first.text {
             "PRIMARY" => self.add_to_table(table, Kind::PrimaryKey, "", format!("{add} {definition}")),
+            "CONSTRAINT" if rest.get(1).is_some_and(|token| token.text == "PRIMARY") => {
+                self.add_to_table(table, Kind::PrimaryKey, "", format!("{add} {definition}"));
+            }
             "KEY" => {
                 // A key without a name gets that of its first column.
                 let name = skip(rest, &["("]).first().map_or("", |token| token.text);

@@ -59,6 +59,8 @@ pub struct BackfillPlan {
     pub late: usize,
     /// The events that are left out, because the inbox may have forgotten that they were applied.
     pub too_old: usize,
+    /// Whether it has met an ignored event that the consumer wants, and that the request does not select.
+    leaves_ignored: bool,
 }
 
 /// One pass over the history.
@@ -167,6 +169,7 @@ impl RosterEditor {
         // the reserved ids, and no worker takes them early.
         self.link.create(name).await?;
         self.pause(name).await?;
+        self.mark_backfill(name, true).await?;
         let reserved = self.link.reserve_ids(name).await?;
         if let Some(options) = &request.declaration {
             self.add(name, options).await?;
@@ -181,11 +184,22 @@ impl RosterEditor {
         let placing = Placing { writer, next_id: reserved.start, reserved };
         let plan = Box::pin(self.pass(request, outbox, target, Some(placing), progress)).await?;
 
+        // The warnings about the ignored events that remain rely on samples, which this backfill may have taken.
+        if plan.leaves_ignored {
+            self.link.adopt_shared(name, target.policy.event_types.as_deref()).await?;
+        }
+
         let selection = format!("backfill from stream {} {words}", outbox.stream.name);
         let selection = selection.trim_end().to_owned() + if request.allows_repeats { " --allow-repeats" } else { "" };
         self.link.record(self.record("replay", name, &selection, plan.missing)).await?;
+        self.mark_backfill(name, false).await?;
         self.resume(name).await?;
         Ok(plan)
+    }
+
+    async fn mark_backfill(&self, name: &str, is_backfilling: bool) -> Result<(), RequestError> {
+        self.link.query("change the consumer", self.link.queue.mark_backfill_sql(name, is_backfilling)).await?;
+        Ok(())
     }
 
     async fn pass(
@@ -241,6 +255,7 @@ impl Pass<'_> {
                 Some(Whereabouts::Applied) => self.count_applied(wanted.key),
                 Some(Whereabouts::InLane(place)) => steps.push(Step::Keep(*place, wanted.key)),
                 Some(Whereabouts::OutsideLane) => {}
+                Some(Whereabouts::Ignored) if !wanted.is_selected => self.plan.leaves_ignored = true,
                 _ if !wanted.is_selected => {}
                 None if self.request.only_ignored => {}
                 None if self.may_be_forgotten(&wanted).await? => self.plan.too_old += 1,

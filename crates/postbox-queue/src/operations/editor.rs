@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Marks a pause that lasts only while a command runs, so that a repeated command can tell it from an operator's pause.
-const COMMAND_PAUSE_REASON: &str =
+pub const COMMAND_PAUSE_REASON: &str =
     "`postbox consumers` is changing or has renamed it; repeat that command if it was interrupted";
 
 /// The stored consumers of one database, and who is changing them.
@@ -159,6 +159,9 @@ impl RosterEditor {
     /// The old name stays paused, because a relay of an earlier release may still fill its queue.
     pub async fn rename(&self, old: &str, new: &str) -> Result<(), RequestError> {
         let events = self.plan_rename(old, new).await?;
+        for name in [old, new] {
+            self.queue.require_no_backfill(name).await?;
+        }
 
         // If the old name is gone, an interrupted command has already renamed the consumer.
         if self.existing(old).is_ok() {
@@ -171,6 +174,8 @@ impl RosterEditor {
             let types = self.types_of_both(old, new);
             self.link.rename(old, types.as_deref(), self.record("rename", new, &format!("from {old}"), events)).await?;
         }
+
+        self.link.rename_in_shared(old, new).await?;
 
         // The review adds up the types of both names, before a worker can pass over an event.
         Box::pin(self.link.declare(&[], Duration::ZERO)).await?;

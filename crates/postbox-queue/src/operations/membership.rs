@@ -10,6 +10,7 @@ use crate::roster::recognition::Recognition;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, join};
 use postbox_engine::SourceError;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
@@ -151,7 +152,7 @@ impl Link {
         let name = queue.dialect.literal(consumer);
         let mark_ignored = self.mark_ignored_sql(&name, &format!("queue WHERE {own_rows} AND state <> 'discarded'"));
 
-        let mut statements = vec![unsubscribe, mark_ignored];
+        let mut statements = vec![unsubscribe, mark_ignored, queue.mark_backfill_sql(consumer, false)];
         statements.extend(self.clear_sql(consumer));
         statements.push(self.release_lease_sql(consumer));
         statements.push(queue.record_sql(record));
@@ -187,6 +188,7 @@ impl Link {
         let [old, new] = consumers.map(|name| self.queue.dialect.literal(name));
 
         let statements = [
+            consumers.map(|name| self.adopt_shared_sql(name, None)).concat(),
             self.merge_events_sql(&old, &new, has_wider_new),
             self.copy_inbox_sql(&old, &new, has_positions),
             self.move_state_sql(&old, &new),
@@ -247,11 +249,16 @@ impl Link {
         let find_event = format!(
             "{hash_joins}SELECT 1
              FROM {schema}.queue_event e
-             JOIN {schema}.queue_ignored g ON g.consumer = {other} AND g.event_id = e.event_id
+             JOIN (
+               SELECT event_id, event_type FROM {schema}.queue_ignored WHERE consumer = {other}
+               UNION ALL
+               {shared}
+             ) g ON g.event_id = e.event_id
              WHERE e.consumer = {consumer} AND e.state NOT IN ('applied', 'discarded') AND {has_type}
              LIMIT 1",
             schema = self.queue.schema,
             consumer = self.queue.dialect.literal(consumer),
+            shared = self.queue.shared_ignored_sql(other),
             other = self.queue.dialect.literal(other),
             has_type = self.queue.has_type_sql("e.event_type", types),
             hash_joins = self.hash_joins_sql(),
@@ -419,7 +426,8 @@ impl Link {
         let own_rows = format!("consumer IN {}", queue.dialect.literals(consumers));
 
         let mut lock = String::from("BEGIN;");
-        for name in consumers.iter().map(|name| queue.dialect.literal(name)) {
+        // A stream locks the receivers' rows in this order too.
+        for name in BTreeSet::from_iter(consumers).into_iter().map(|name| queue.dialect.literal(name)) {
             lock += &format!("{}; {};", queue.lock_receiver_sql(&name), queue.settle_sql(&name));
         }
 
@@ -475,7 +483,7 @@ impl Link {
     }
 
     /// Ends an `INSERT .. SELECT` that leaves the existing rows of this table as they are.
-    pub(super) fn or_keep_sql(&self, table: &str) -> String {
+    pub(crate) fn or_keep_sql(&self, table: &str) -> String {
         match self.queue.dialect {
             Dialect::Postgres => "ON CONFLICT DO NOTHING".into(),
             Dialect::MySql => format!("ON DUPLICATE KEY UPDATE {table}.consumer = {table}.consumer"),

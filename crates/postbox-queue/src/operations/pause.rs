@@ -2,6 +2,7 @@
 
 use crate::database::log::Operation;
 use crate::database::queue::{MIGRATE_HINT, Queue};
+use crate::receive::advice::shell_quote;
 use postbox_db::internal::admin::PauseChange;
 use postbox_db::internal::refused;
 use postbox_engine::SourceError;
@@ -16,11 +17,19 @@ impl Queue {
         let own_row = self.consumers_sql(Some(consumer));
 
         let is_paused = self.dialect.flag("is_paused");
-        let read_pause = format!("SELECT {is_paused} FROM {schema}.queue_consumer WHERE {own_row}");
+        let is_moved = self.dialect.flag("renamed_to = consumer");
+        let read_pause = format!("SELECT {is_paused}, {is_moved} FROM {schema}.queue_consumer WHERE {own_row}");
         match self.query("read the consumer", read_pause).await?.first() {
             None => return Err(refused(format!("consumer {consumer} is not registered yet; hint: {MIGRATE_HINT}"))),
             Some(row) if row.flag(0)? == pauses => return Ok(None),
-            Some(_) => {}
+            Some(_) if pauses => {}
+            Some(row) if row.flag(1)? => {
+                let problem = format!("consumer {consumer} was moved to another database");
+                return Err(refused(format!(
+                    "{problem}; hint: run its workers there, or move it back with `postbox consumers move`"
+                )));
+            }
+            Some(_) => self.require_no_backfill(consumer).await?,
         }
 
         let record = self.record_sql(Operation {
@@ -40,5 +49,35 @@ impl Queue {
              COMMIT"
         );
         Ok(Some(self.query("change the consumer", change_pause).await?[0].int(0)?))
+    }
+
+    /// Fails during a backfill, and after an interrupted one. Workers would apply newer events ahead of the missing ones.
+    pub(super) async fn require_no_backfill(&self, consumer: &str) -> Result<(), SourceError> {
+        let find_backfill = format!(
+            "SELECT 1
+             FROM {schema}.queue_consumer
+             WHERE {own_row} AND is_backfilling",
+            schema = self.schema,
+            own_row = self.consumers_sql(Some(consumer)),
+        );
+        if self.query("read the consumer", find_backfill).await?.is_empty() {
+            return Ok(());
+        }
+
+        Err(refused(format!(
+            "consumer {consumer} has an unfinished backfill, so it still lacks past events; hint: repeat that command if it was \
+             interrupted, or give up those events with `postbox consumers backfill {} --since 1s`",
+            shell_quote(consumer)
+        )))
+    }
+
+    pub(super) fn mark_backfill_sql(&self, consumer: &str, is_backfilling: bool) -> String {
+        format!(
+            "UPDATE {schema}.queue_consumer
+             SET is_backfilling = {is_backfilling}
+             WHERE {own_row}",
+            schema = self.schema,
+            own_row = self.consumers_sql(Some(consumer)),
+        )
     }
 }

@@ -87,7 +87,11 @@ impl Link {
         let received = self.find_in("inbox", consumer, &event_ids).await?;
 
         let mut found = HashMap::from_iter(received.iter().map(|id| (*id, Whereabouts::Applied)));
-        found.extend(self.ignored(consumer, &received).await?.into_iter().map(|id| (id, Whereabouts::Ignored)));
+
+        let unreceived = Vec::from_iter(event_ids.into_iter().filter(|id| !found.contains_key(id)));
+        let own = self.find_in("queue_ignored", consumer, &received).await?;
+        let shared = self.ignored_in_shared(consumer, &unreceived).await?;
+        found.extend(own.into_iter().chain(shared).map(|id| (id, Whereabouts::Ignored)));
 
         // Each search is for the events that no earlier one has found.
         let unplaced = |found: &HashMap<Uuid, Whereabouts>| {

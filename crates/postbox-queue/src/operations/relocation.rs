@@ -7,8 +7,7 @@
 //! 3. If the old one has no position in the broker, the new one gets the broker's end. The old queue then gets all earlier events.
 //! 4. The old one is marked as moved, and stores the token. Nothing changes its rows from then on.
 //! 5. The rows are copied. One transaction then gives the new consumer its lanes, and releases the lease.
-//! 6. The old rows are deleted, and the new consumer resumes. The old lease stays taken, because a receiver of release 0.6.0
-//!    would not notice the mark.
+//! 6. The old rows are deleted, and the new consumer resumes. The old lease stays taken, since an older receiver ignores the mark.
 
 use super::backfill::{STREAM_POLL, STREAM_WAIT};
 use super::editor::RosterEditor;
@@ -187,6 +186,7 @@ impl Relocation<'_> {
 
     /// Returns once no handler runs.
     pub async fn stop(&self) -> Result<(), RequestError> {
+        self.from.link.queue.require_no_backfill(self.name).await?;
         self.from.pause(self.name).await?;
         self.from.link.wait_for_handlers(self.name).await?;
 
@@ -313,6 +313,8 @@ impl Relocation<'_> {
         let name = self.name;
         let from = &self.from.link;
         let to = &self.to.link;
+
+        from.adopt_shared(name, None).await?;
 
         let mut copied = 0;
         for table in INBOX.iter().chain(&QUEUE) {

@@ -1,7 +1,7 @@
 //! Reads the state of each consumer for commands and monitoring: its receiver, the events in each state, and its workers.
 
 use crate::database::columns::Columns;
-use crate::database::queue::{IS_ASIDE, Queue};
+use crate::database::queue::{HAS_STEPPED_ASIDE, IS_ASIDE, Queue};
 use crate::roster::heartbeats::SILENCE_MAX;
 use crate::workers::{Running, Work};
 use postbox_db::internal::admin::{Admin, Pause};
@@ -91,24 +91,40 @@ impl Queue {
         for status in &mut consumers {
             status.is_copy = is_copy;
             status.work = Some(Box::pin(self.work(&status.consumer)).await?);
-            if status.dead > 0 {
-                status.late = Box::pin(self.count_late(&status.consumer)).await?;
-            }
         }
+
+        Box::pin(self.count_without_handler(&mut consumers)).await?;
         Ok(consumers)
     }
 
-    async fn count_late(&self, consumer: &str) -> Result<u64, SourceError> {
+    /// Fills in the events that wait for a handler, have stepped aside, or are late. One scan serves all consumers.
+    async fn count_without_handler(&self, consumers: &mut [ConsumerStatus]) -> Result<(), SourceError> {
         // The table stores a dead event that blocks nothing as `skipped`.
-        let count_late = format!(
-            "SELECT count(*)
+        let count_events = format!(
+            "SELECT consumer, state, {event_type}, count(*)
              FROM {schema}.queue
-             WHERE {of_consumer} AND state = 'skipped' AND last_outcome = 'overtaken'",
+             WHERE {ours} AND (
+               state = 'suspect' AND last_outcome = 'unhandled'
+               OR state = 'skipped' AND last_outcome = 'overtaken'
+               OR {HAS_STEPPED_ASIDE})
+             GROUP BY 1, 2, 3",
+            event_type = self.dialect.exact("event_type"),
             schema = self.schema,
-            of_consumer = self.consumers_sql(Some(consumer)),
+            ours = self.consumers_sql(None),
         );
 
-        Ok(self.query(ACTION, count_late).await?[0].int(0)?.unsigned_abs())
+        for row in self.query(ACTION, count_events).await? {
+            let Some(status) = consumers.iter_mut().find(|status| status.consumer == row.text(0)) else { continue };
+            let work = status.work.get_or_insert_default();
+            let events = row.int(3)?.unsigned_abs();
+
+            match &*row.text(1) {
+                "suspect" => work.unhandled += events,
+                "skipped" => status.late += events,
+                _ => *work.aside.entry(row.text(2)).or_default() += events,
+            }
+        }
+        Ok(())
     }
 
     /// Whether the workers get no events, because relays refuse this database as a copy.

@@ -5,6 +5,7 @@
 
 use super::admin::time;
 use crate::database::queue::{IS_ASIDE, Queue};
+use crate::store::ignored::SHARED;
 use postbox_db::internal::admin::{DueTimes, Trace};
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
@@ -94,7 +95,10 @@ impl Queue {
 
         // The queue is read last, because an event that arrives between the two statements must not look applied.
         let read_inbox_then_queue = format!(
-            "SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL, {event_id}
+            "SELECT consumers, 'ignored', {ignored_at}, NULL, 0, NULL, {event_id}
+             FROM {schema}.queue_ignored
+             WHERE consumer = '{SHARED}' AND event_id IN ({ids});
+             SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL, {event_id}
              FROM {schema}.inbox i
              WHERE {is_selected};
              SELECT consumer, state, {received_at}, {applied_at}, attempts, error, {event_id}
@@ -111,13 +115,14 @@ impl Queue {
         );
         let rows = self.query("trace the events", read_inbox_then_queue).await?;
 
-        // A consumer's row from the queue comes later, and so replaces the inbox's `applied`.
+        // A later row replaces an earlier one of the same consumer. A shared row of `queue_ignored` names several.
         let mut found = BTreeMap::<String, Vec<Trace>>::new();
         for row in &rows {
-            let trace = trace(row)?;
-            let traces = found.entry(row.text(6)).or_default();
-            traces.retain(|earlier| earlier.stream != trace.stream);
-            traces.push(trace);
+            for name in row.text(0).lines().filter(|name| self.consumers.iter().any(|ours| ours == name)) {
+                let traces = found.entry(row.text(6)).or_default();
+                traces.retain(|earlier| earlier.stream != name);
+                traces.push(Trace { stream: name.into(), ..trace(row)? });
+            }
         }
 
         for traces in found.values_mut() {

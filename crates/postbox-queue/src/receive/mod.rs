@@ -12,6 +12,7 @@ pub(crate) mod broker;
 pub(crate) mod capacity;
 pub(crate) mod decode;
 pub(crate) mod direct;
+mod ignoring;
 pub(crate) mod options;
 pub(crate) mod queues;
 pub(crate) mod stream;

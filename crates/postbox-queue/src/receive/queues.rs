@@ -7,6 +7,7 @@
 //! runs.
 
 use super::advice;
+use super::ignoring::Ignoring;
 use super::targets::Target;
 use crate::database::link::Link;
 use crate::database::queue::Queue;
@@ -61,6 +62,7 @@ pub struct Queues {
     pub(super) own: Vec<OwnDeclaration>,
     retention: Duration,
     answers: Option<Arc<Answers>>,
+    pub(super) ignoring: Ignoring,
     created_at: Instant,
     session: Mutex<Option<Arc<Session>>>,
     state: std::sync::Mutex<State>,
@@ -94,6 +96,7 @@ impl Queues {
             own,
             retention,
             answers,
+            ignoring: Ignoring::default(),
             created_at: Instant::now(),
             session: Mutex::default(),
             state,
@@ -229,7 +232,11 @@ impl Queues {
 
     /// Renews the declarations, and logs what an operator should know about the consumers.
     pub(super) async fn maintain(&self) {
-        let maintained = async { self.warn_of(&*self.renew().await?).await };
+        let maintained = async {
+            let roster = self.renew().await?;
+            self.count_ignored().await?;
+            self.warn_of(&roster).await
+        };
 
         match maintained.await {
             Ok(()) => {}
@@ -238,6 +245,13 @@ impl Queues {
             // The stream or the receiver reports a database that fails.
             Err(error) => tracing::debug!(error = with_causes(&error), "could not declare the consumers"),
         }
+    }
+
+    async fn count_ignored(&self) -> Result<(), SourceError> {
+        if !self.ignoring.has_counts() {
+            return Ok(());
+        }
+        self.call_briefly(|session| async move { self.ignoring.flush(&session.link).await }).await
     }
 
     async fn warn_of(&self, roster: &Roster) -> Result<(), SourceError> {
@@ -293,6 +307,7 @@ impl Queues {
             let withdraw = self.call_briefly(|session| async move { session.link.withdraw(&self.own).await });
             let _ = timeout(WITHDRAWAL_TIMEOUT, withdraw).await;
         }
+        let _ = timeout(WITHDRAWAL_TIMEOUT, Box::pin(self.count_ignored())).await;
     }
 
     /// Closes the connection, unless it is the relay's.
@@ -315,7 +330,7 @@ impl Session {
         Arc::new(Session { link, writers: Mutex::default() })
     }
 
-    async fn writer(&self, consumer: &str, policy: &Policy) -> Result<Arc<Writer>, SourceError> {
+    pub(super) async fn writer(&self, consumer: &str, policy: &Policy) -> Result<Arc<Writer>, SourceError> {
         let mut writers = self.writers.lock().await;
         if let Some(writer) = writers.get(consumer).filter(|writer| writer.policy == *policy) {
             return Ok(writer.clone());

@@ -58,11 +58,26 @@ impl Link {
             }
         }
 
-        for consumer in consumers.iter().filter(|consumer| consumer.unlisted() == Unlisted::IgnoreWhileWorkersRun) {
-            guard += &format!(" AND {}", queue.has_filtering_workers_sql(&queue.dialect.literal(&consumer.name)));
+        let filtering = consumers.iter().filter(|consumer| consumer.unlisted() == Unlisted::IgnoreWhileWorkersRun);
+        let filtering = Vec::from_iter(filtering.map(|consumer| &consumer.name));
+        if !filtering.is_empty() {
+            guard += &format!(" AND {}", queue.have_filtering_workers_sql(&filtering));
         }
 
         Ok(Roster { consumers, now, guard: Some(guard) })
+    }
+
+    /// Whether the consumer still has this name, and the row that a batch locks.
+    pub(crate) async fn can_receive(&self, consumer: &str) -> Result<bool, SourceError> {
+        let find_rows = format!(
+            "SELECT 1
+             FROM {schema}.queue_receiver r
+             JOIN {schema}.queue_consumer c ON c.consumer = r.consumer
+             WHERE r.consumer = {name} AND c.renamed_to IS NULL",
+            schema = self.queue.schema,
+            name = self.queue.dialect.literal(consumer),
+        );
+        Ok(!self.query(ACTION, find_rows).await?.is_empty())
     }
 
     /// Whether the roster would still send the same events to the same consumers.
@@ -85,16 +100,26 @@ impl Queue {
         format!("(SELECT concat(count(*), '/', coalesce({sum}, 0)) FROM {}.queue_consumer l)", self.schema)
     }
 
-    /// Whether workers of the consumer `name` are running, and each of them gets only some types.
-    fn has_filtering_workers_sql(&self, name: &str) -> String {
+    /// Selects from the running workers `w` that meet the condition.
+    fn running_workers_sql(&self, columns: &str, condition: &str) -> String {
         format!(
-            "(SELECT count(*) > 0 AND count(*) = count(w.event_types)
-              FROM {schema}.queue_worker w
-              WHERE w.consumer = {name} AND w.seen_at > {now} - INTERVAL '{seconds}' SECOND)",
+            "SELECT {columns}
+             FROM {schema}.queue_worker w
+             WHERE {condition} AND w.seen_at > {now} - INTERVAL '{seconds}' SECOND",
             schema = self.schema,
             now = self.now_sql(),
             seconds = HEARTBEAT_AGE_MAX.as_secs(),
         )
+    }
+
+    /// The condition that workers of all these consumers are running, and that each of them gets only some types.
+    fn have_filtering_workers_sql(&self, names: &[&String]) -> String {
+        // concat() leaves the planner one scan of the small table, instead of a lookup for each consumer.
+        let are_theirs = format!("concat(w.consumer) IN {}", self.dialect.literals(names));
+        let all_filter =
+            format!("count(DISTINCT concat(w.consumer)) = {} AND count(*) = count(w.event_types)", names.len());
+
+        format!("({})", self.running_workers_sql(&all_filter, &are_theirs))
     }
 
     /// The columns of the consumer `c`. Like those of a declaration, they begin with the table and the consumer's name.
@@ -102,6 +127,8 @@ impl Queue {
         let schema = &self.schema;
         let dialect = self.dialect;
         let seen_at = dialect.micros("max(w.seen_at)");
+        let all_filter =
+            self.running_workers_sql("count(*) > 0 AND count(*) = count(w.event_types)", "w.consumer = c.consumer");
 
         Columns::new([
             ("table", "'consumer'".into()),
@@ -117,7 +144,7 @@ impl Queue {
                 "expires_at",
                 format!("(SELECT r.expires_us FROM {schema}.queue_receiver r WHERE r.consumer = c.consumer)"),
             ),
-            ("has_filtering_workers", dialect.flag(&self.has_filtering_workers_sql("c.consumer"))),
+            ("has_filtering_workers", dialect.flag(&format!("({all_filter})"))),
             ("attempts_max", "c.attempts_max".into()),
             ("backoff_ms", "c.backoff_ms".into()),
             ("backoff_max_ms", "c.backoff_max_ms".into()),

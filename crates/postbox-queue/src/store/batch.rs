@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use uuid::Uuid;
 
 /// A larger batch takes several transactions, and a larger event one of its own.
-const PART_BYTES: usize = 8 << 20;
+pub(super) const PART_BYTES: usize = 8 << 20;
 /// On MySQL, workers wait for each transaction, so it stays short.
-const MYSQL_PART_EVENTS: usize = 1_000;
+pub(super) const MYSQL_PART_EVENTS: usize = 1_000;
 
 impl Writer {
     /// Adds the events that the consumer has not received before, durably and in order. Returns false, and adds nothing
@@ -27,7 +27,7 @@ impl Writer {
         events: &[QueueEvent],
     ) -> Result<bool, SourceError> {
         let guard = self.policy.guard.as_deref().unwrap_or("TRUE");
-        let events = &*self.keep_unlisted(events).await?;
+        let events = &*self.link.keep_unlisted(&self.policy, events).await?;
 
         // With sequence order, all of postbox's messages get their lanes alike.
         let has_own_events = events.iter().any(|event| event.is_from_postbox);
@@ -106,7 +106,6 @@ impl Writer {
             unreachable!("this build has only PostgreSQL");
         }
 
-        let cache = self.link.postgres_cache.get_or_try_init(|| Box::pin(PostgresCache::new(&self.link))).await?;
-        Box::pin(cache.store(self, part)).await
+        Box::pin(PostgresCache::of(&self.link).await?.store(self, part)).await
     }
 }

@@ -88,7 +88,7 @@ impl QueueEvent {
 
     /// Whether the event is dropped because the consumer does not list its type. An event without a type is kept, because
     /// `fields` may be wrong. Sequence order needs every number, so there the workers drop such events.
-    pub(super) fn is_unlisted(&self, policy: &Policy) -> bool {
+    pub(crate) fn is_unlisted(&self, policy: &Policy) -> bool {
         let is_unlisted = policy.event_types.as_ref().is_some_and(|types| !types.contains(&self.event_type));
         is_unlisted && self.outcome == Outcome::Apply && !self.event_type.is_empty() && !policy.requires_sequence
     }

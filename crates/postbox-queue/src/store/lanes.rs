@@ -8,7 +8,7 @@ use super::event::QueueEvent;
 use super::writer::Writer;
 use crate::database::cache::{QueuedTopics, Topics};
 use crate::database::link::Link;
-use crate::database::queue::IN_LANE;
+use crate::database::queue::{IN_LANE, Queue};
 use postbox_db::internal::sql::{Dialect, join};
 use postbox_engine::SourceError;
 use std::borrow::Cow;
@@ -22,6 +22,19 @@ pub(super) const KAFKA: &str = "kafka";
 type Aggregate<'a> = (&'a str, &'a str);
 /// An aggregate type and a lane. A topic's lane can hold several types, but only one aggregate id.
 type TypeInLane<'a> = (&'a str, Uuid);
+
+impl Queue {
+    /// The condition that the consumers with these rows `k` of `queue_topic` have never read from Kafka.
+    pub(super) fn has_no_kafka_topic_sql(&self, own_rows: &str) -> String {
+        format!(
+            "NOT EXISTS (
+               SELECT 1
+               FROM {schema}.queue_topic k
+               WHERE {own_rows} AND k.broker = '{KAFKA}')",
+            schema = self.schema,
+        )
+    }
+}
 
 impl Writer {
     /// A condition under which [`Link::keep_lanes`] would change nothing. Testing it while storing saves that query.
@@ -45,12 +58,7 @@ impl Writer {
 
         let mut condition = "TRUE".to_owned();
         if !is_from_kafka {
-            condition += &format!(
-                " AND NOT EXISTS (
-                   SELECT 1
-                   FROM {schema}.queue_topic k
-                   WHERE k.consumer = {name} AND k.broker = '{KAFKA}')"
-            );
+            condition += &format!(" AND {}", queue.has_no_kafka_topic_sql(&format!("k.consumer = {name}")));
         }
         if !other_lanes.is_empty() {
             condition += &format!(

@@ -2,6 +2,7 @@
 //!
 //! - A `writer` stores the events of one consumer under its `policy`. `recognition` records how it reads messages.
 //! - `batch` splits a batch into transactions. `postgres` or `mysql` then writes each `part`, and `pieces` splits large events.
+//! - `together` stores the small batches of several consumers in one transaction, and `ignored` records what they pass over.
 //! - `event` is what is stored. `unlisted` decides whether an event of an unlisted type is queued, and `lanes` picks its lane.
 //! - `new_types` records each type's first event, and keeps the events of new types for future consumers.
 //! - `screening` tells a duplicate from a reused id, by the event's `digest`.
@@ -11,6 +12,7 @@
 mod batch;
 pub(crate) mod digest;
 pub(crate) mod event;
+pub(crate) mod ignored;
 pub(crate) mod lanes;
 pub(crate) mod lease;
 #[cfg(feature = "mysql")]
@@ -24,6 +26,7 @@ pub(crate) mod receipts;
 pub(crate) mod recognition;
 pub(crate) mod reread;
 pub(crate) mod screening;
+pub(crate) mod together;
 pub(crate) mod topics;
 pub(crate) mod unlisted;
 pub(crate) mod writer;

@@ -7,6 +7,7 @@ use super::event::{Outcome, QueueEvent};
 use super::part::{Part, PartResult, distinct};
 use super::pieces::{PIECE_BYTES, Pieces};
 use super::receipts::TYPE_CHARS_MAX;
+use super::together::Share;
 use super::topics::CheckpointSql;
 use super::writer::Writer;
 use crate::database::queue::Queue;
@@ -44,30 +45,13 @@ pub(super) async fn store(writer: &Writer, mut part: Part<'_>) -> Result<PartRes
     let early_lanes = BTreeSet::from_iter(early_events.map(QueueEvent::lane));
 
     loop {
-        let Some(mut locked) = lock(writer, part).await? else {
-            return writer.query(ACTION, "ROLLBACK".into()).await.map(|_| PartResult::Refused);
+        let mut statements = match prepare(writer, part, true).await? {
+            Ok(statements) => statements,
+            Err(result) => return Ok(result),
         };
+        statements.extend(closing_statements(writer, part, &early_lanes));
 
-        let differs = |event: &QueueEvent| locked.digests.get(&event.event_id).is_some_and(|it| *it != event.digest.0);
-        if part.events.iter().any(differs) {
-            return writer.query(ACTION, "ROLLBACK".into()).await.map(|_| PartResult::NeedsScreening);
-        }
-
-        reconsider(writer, part, &mut locked.known).await?;
-
-        let mut rows = Vec::new();
-        let mut after_rows = Vec::new();
-        for event in distinct(part.events).into_iter().filter(|event| !locked.known.contains(&event.event_id)) {
-            rows.push(new_row(writer, event, locked.packet_bytes, &mut after_rows).await?);
-        }
-
-        let statements = [
-            insert_statements(writer, &rows, part, locked.last_id),
-            ignored_statements(writer, &rows),
-            after_rows,
-            closing_statements(writer, part, &early_lanes),
-        ];
-        let room = writer.link.connection.batch(ACTION, statements.into_iter().flatten()).await?;
+        let room = writer.link.connection.batch(ACTION, statements).await?;
         // The last row is the unused part of `PROMOTIONS_MAX`. At 0, another round without events releases more.
         if let Some(row) = room.last()
             && row.int(0)? > 0
@@ -78,16 +62,65 @@ pub(super) async fn store(writer: &Writer, mut part: Part<'_>) -> Result<PartRes
     }
 }
 
-/// Begins a transaction, locks the receiver's row and looks for duplicates. `None` if the term or the revision has changed.
-async fn lock(writer: &Writer, part: Part<'_>) -> Result<Option<Locked>, SourceError> {
+/// Stores the events of several consumers in one transaction. Returns false if it has stored nothing.
+pub(super) async fn store_group(shares: &[Share<'_>], guard: &str) -> Result<bool, SourceError> {
+    let queue = &shares[0].writer.queue;
+    let names = SQL.literals(shares.iter().map(|share| &share.writer.consumer));
+    let guard = format!("{guard} AND {}", queue.has_no_kafka_topic_sql(&format!("k.consumer IN {names}")));
+
+    for (index, Share { writer, events }) in shares.iter().enumerate() {
+        // The guard is tested once, when all receivers' rows are locked.
+        let is_last = index + 1 == shares.len();
+        let part = Part { events, term: None, guard: if is_last { &guard } else { "TRUE" }, checkpoint: None, is_last };
+
+        let Ok(mut statements) = prepare(writer, part, index == 0).await? else { return Ok(false) };
+        statements.extend(is_last.then(|| "COMMIT".into()));
+        writer.link.connection.batch(ACTION, statements).await?;
+    }
+    Ok(true)
+}
+
+/// Locks the receiver's row, and returns the statements that add the new events. Otherwise it rolls back, and says why.
+async fn prepare(
+    writer: &Writer,
+    part: Part<'_>,
+    begins: bool,
+) -> Result<Result<Vec<String>, PartResult>, SourceError> {
+    let roll_back = |result| async move { writer.query(ACTION, "ROLLBACK".into()).await.map(|_| Err(result)) };
+
+    let Some(mut locked) = lock(writer, part, begins).await? else { return roll_back(PartResult::Refused).await };
+
+    let differs = |event: &QueueEvent| locked.digests.get(&event.event_id).is_some_and(|it| *it != event.digest.0);
+    if part.events.iter().any(differs) {
+        return roll_back(PartResult::NeedsScreening).await;
+    }
+
+    reconsider(writer, part, &mut locked.known).await?;
+
+    let mut rows = Vec::new();
+    let mut after_rows = Vec::new();
+    for event in distinct(part.events).into_iter().filter(|event| !locked.known.contains(&event.event_id)) {
+        rows.push(new_row(writer, event, locked.packet_bytes, &mut after_rows).await?);
+    }
+
+    let mut statements = insert_statements(writer, &rows, part, locked.last_id);
+    statements.extend(ignored_statements(writer, &rows));
+    statements.extend(after_rows);
+    Ok(Ok(statements))
+}
+
+/// Locks the receiver's row and looks for duplicates, in a new transaction if `begins`. `None` if the term or the revision has
+/// changed.
+async fn lock(writer: &Writer, part: Part<'_>, begins: bool) -> Result<Option<Locked>, SourceError> {
     let schema = &writer.queue.schema;
     let name = writer.name();
     let fence = part.term.map(|term| format!(" AND term = '{term}'")).unwrap_or_default();
     let guard = part.guard;
+    let begin = if begins { "BEGIN;" } else { "" };
 
     // The guard has a statement of its own, so that it sees the changes of whoever held the lock, such as a rename.
     let mut sql = format!(
-        "BEGIN;
+        "{begin}
          SELECT 'receiver', last_id, @@max_allowed_packet
          FROM {schema}.queue_receiver
          WHERE consumer = {name}{fence}

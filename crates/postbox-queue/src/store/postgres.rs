@@ -2,9 +2,12 @@
 
 use super::event::QueueEvent;
 use super::part::{Part, PartResult, distinct};
+use super::policy::Policy;
+use super::together::Share;
 use super::writer::Writer;
 use crate::database::cache::{OldEvents, PostgresCache};
 use crate::database::link::Link;
+use crate::database::queue::{Queue, with_queue_hint};
 use postbox_db::internal::sql::{join, postgres_failed};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::session::Session;
@@ -16,25 +19,65 @@ use tokio_postgres::types::{ToSql, Type};
 use tokio_postgres::{Error, Row};
 
 const ACTION: &str = "store events";
-/// A roster needs up to four statements. At this number, a link forgets them all.
-const STATEMENTS_MAX: usize = 8;
+/// A roster needs up to six statements. At this number, a link forgets them all.
+const STATEMENTS_MAX: usize = 12;
 /// The driver copies a parameter several times, so a larger payload is uploaded in pieces.
 const PARAMETER_BYTES_MAX: usize = 16 << 20;
 const PIECE_BYTES: usize = 1 << 20;
 /// How often `OldEvents` is refreshed. The search looks one hour ahead, so this is half of that time.
 const OLD_EVENTS_INTERVAL: Duration = Duration::from_secs(1_800);
 
-impl PostgresCache {
-    pub(super) async fn new(link: &Link) -> Result<PostgresCache, SourceError> {
-        // The session keeps its plans, which may have been made for empty tables.
-        let session = link.connection.session(ACTION)?;
-        session.set(&["enable_seqscan = off"]).await.map_err(|error| postgres_failed(ACTION, error))?;
+type Parameter<'a> = (Box<dyn ToSql + Send + Sync + 'a>, Type);
 
-        Ok(PostgresCache { statements: Mutex::default(), old_events: Mutex::default() })
+impl PostgresCache {
+    /// The link's cache. The first call prepares its session.
+    pub(super) async fn of(link: &Link) -> Result<&PostgresCache, SourceError> {
+        let create = async {
+            // The session keeps its plans, which may have been made for empty tables.
+            let session = link.connection.session(ACTION)?;
+            session.set(&["enable_seqscan = off"]).await.map_err(|error| postgres_failed(ACTION, error))?;
+
+            Ok(PostgresCache { statements: Mutex::default(), old_events: Mutex::default() })
+        };
+        link.postgres_cache.get_or_try_init(|| Box::pin(create)).await
+    }
+
+    /// Stores the events of several consumers with one statement. Returns false unless all have them.
+    pub(super) async fn store_group(&self, shares: &[Share<'_>], guard: &str) -> Result<bool, SourceError> {
+        let mut names = Vec::new();
+        let mut messages = Vec::new();
+        let mut lasts = Vec::new();
+        let mut events = Vec::new();
+        for Share { writer, events: own } in shares {
+            self.restore_inbox(writer, own).await?;
+
+            events.extend(distinct(own).into_iter().map(|event| (event, &writer.policy)));
+            names.push(&writer.consumer);
+            messages.push(own.len() as i32);
+            lasts.push(events.len() as i32);
+        }
+
+        let mut parameters: Vec<Parameter<'_>> = vec![
+            (Box::new(names), Type::TEXT_ARRAY),
+            (Box::new(lasts), Type::INT4_ARRAY),
+            (Box::new(messages), Type::INT4_ARRAY),
+        ];
+        parameters.extend(event_parameters(&events, true));
+
+        let first = &shares[0].writer;
+        let has_unlisted = events.iter().any(|(event, policy)| event.is_unlisted(policy));
+        let sql = enqueue_group_sql(&first.queue, guard, has_unlisted);
+        let session = first.link.connection.session(ACTION)?;
+
+        match self.query(&session, &sql, &parameters).await {
+            Ok(rows) => Ok(rows.iter().filter(|row| is_stored(row)).count() == shares.len()),
+            Err(error) if has_other_digest(&error) => Ok(false),
+            Err(error) => Err(with_queue_hint(postgres_failed(ACTION, error))),
+        }
     }
 
     pub(super) async fn store(&self, writer: &Writer, part: Part<'_>) -> Result<PartResult, SourceError> {
-        self.restore_inbox(writer, part).await?;
+        self.restore_inbox(writer, part.events).await?;
 
         let session = writer.link.connection.session(ACTION)?;
         let stored = match part.events {
@@ -48,14 +91,13 @@ impl PostgresCache {
             Ok(true) => Ok(PartResult::Stored),
             Ok(false) => Ok(PartResult::Refused),
             Err(error) if has_other_digest(&error) => Ok(PartResult::NeedsScreening),
-            Err(error) => Err(crate::database::queue::with_queue_hint(postgres_failed(ACTION, error))),
+            Err(error) => Err(with_queue_hint(postgres_failed(ACTION, error))),
         }
     }
 
     /// Puts the ids of those events back into the inbox that have been queued for about as long as its retention, or
     /// longer. `queue_store` then drops them as duplicates.
-    async fn restore_inbox(&self, writer: &Writer, part: Part<'_>) -> Result<(), SourceError> {
-        let events = part.events;
+    async fn restore_inbox(&self, writer: &Writer, events: &[QueueEvent]) -> Result<(), SourceError> {
         let schema = &writer.queue.schema;
         let name = writer.name();
 
@@ -127,22 +169,20 @@ impl PostgresCache {
     }
 
     /// Prepares a statement when its text repeats. One with a checkpoint or with lanes in it rarely does.
-    async fn query(
-        &self,
-        session: &Session,
-        sql: &str,
-        parameters: &[(&(dyn ToSql + Sync), Type)],
-    ) -> Result<Vec<Row>, Error> {
+    async fn query(&self, session: &Session, sql: &str, parameters: &[Parameter<'_>]) -> Result<Vec<Row>, Error> {
+        let parameters =
+            Vec::from_iter(parameters.iter().map(|(value, kind)| (&**value as &(dyn ToSql + Sync), kind.clone())));
+
         let mut statements = self.statements.lock().await;
         if !statements.contains_key(sql) {
             if statements.len() == STATEMENTS_MAX {
                 statements.clear();
             }
             statements.insert(sql.into(), None);
-            return session.client.query_typed(sql, parameters).await;
+            return session.client.query_typed(sql, &parameters).await;
         }
 
-        let (values, types): (Vec<_>, Vec<_>) = parameters.iter().cloned().unzip();
+        let (values, types): (Vec<_>, Vec<_>) = parameters.into_iter().unzip();
         let statement = match statements.entry(sql.into()).or_default() {
             Some(statement) => statement,
             unprepared => unprepared.insert(session.prepare_typed(sql, &types).await?),
@@ -164,39 +204,92 @@ async fn enqueue(
     part: Part<'_>,
     uploaded: Option<u32>,
 ) -> Result<bool, Error> {
-    fn column<'a, T>(events: &[&'a QueueEvent], value: impl Fn(&'a QueueEvent) -> T) -> Vec<T> {
-        events.iter().map(|event| value(event)).collect()
+    let events = Vec::from_iter(distinct(part.events).into_iter().map(|event| (event, &writer.policy)));
+    let has_unlisted = events.iter().any(|(event, policy)| event.is_unlisted(policy));
+    let sql = enqueue_sql(writer, part, has_unlisted, uploaded);
+
+    // `$3` counts the messages including repeats, for the count of duplicates.
+    let mut parameters: Vec<Parameter<'_>> = vec![
+        (Box::new(&writer.consumer), Type::TEXT),
+        (Box::new(part.term.map(|term| term.to_string())), Type::TEXT),
+        (Box::new(part.events.len() as i32), Type::INT4),
+    ];
+    parameters.extend(event_parameters(&events, uploaded.is_none()));
+
+    let past_ids = Vec::from_iter(events.iter().filter_map(|(event, _)| event.past_id));
+    parameters.push((Box::new(past_ids), Type::INT8_ARRAY));
+
+    Ok(cache.query(session, &sql, &parameters).await?.first().is_some_and(is_stored))
+}
+
+fn is_stored(row: &Row) -> bool {
+    row.get::<_, Option<i32>>(0).is_some()
+}
+
+/// The parameters `$4` to `$17`, which are the arrays of `queue_store`. `$18` has the id of each unlisted event, and NULL
+/// for each other.
+fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: bool) -> [Parameter<'a>; 15] {
+    fn column<'a, T: ToSql + Send + Sync + 'a>(
+        events: &[(&'a QueueEvent, &'a Policy)],
+        kind: Type,
+        value: impl Fn(&'a QueueEvent, &'a Policy) -> T,
+    ) -> Parameter<'a> {
+        (Box::new(Vec::from_iter(events.iter().map(|(event, policy)| value(event, policy)))), kind)
     }
 
-    let events = distinct(part.events);
-    let unlisted = Vec::from_iter(events.iter().copied().filter(|event| event.is_unlisted(&writer.policy)));
-    let sql = enqueue_sql(writer, part, !unlisted.is_empty(), uploaded);
+    let id = |event: &QueueEvent| event.event_id.simple().to_string();
+    [
+        column(events, Type::TEXT_ARRAY, |event, _| id(event)),
+        column(events, Type::TEXT_ARRAY, |event, _| event.lane().simple().to_string()),
+        column(events, Type::TEXT_ARRAY, |event, policy| event.state(policy).0),
+        column(events, Type::TEXT_ARRAY, |event, policy| event.state(policy).1),
+        column(events, Type::TEXT_ARRAY, |event, _| &*event.topic),
+        column(events, Type::TEXT_ARRAY, |event, _| &*event.event_type),
+        column(events, Type::TEXT_ARRAY, |event, _| &*event.aggregate_type),
+        column(events, Type::TEXT_ARRAY, |event, _| event.aggregate_id.as_deref().unwrap_or_default()),
+        column(events, Type::INT8_ARRAY, |event, _| event.aggregate_seq),
+        column(events, Type::INT4_ARRAY, |event, _| event.schema_version),
+        column(events, Type::TEXT_ARRAY, |event, _| &*event.content_type),
+        column(events, Type::TEXT_ARRAY, |event, _| &*event.headers),
+        column(events, Type::BYTEA_ARRAY, |event, _| event.payload.as_deref().filter(|_| with_payloads)),
+        column(events, Type::INT8_ARRAY, |event, _| event.digest.0),
+        column(events, Type::TEXT_ARRAY, |event, policy| event.is_unlisted(policy).then(|| id(event))),
+    ]
+}
 
-    // `$3` counts the messages including repeats, for the count of duplicates. `state` returns the state and the error.
-    let parameters: [(&(dyn ToSql + Sync), Type); 19] = [
-        (&writer.consumer, Type::TEXT),
-        (&part.term.map(|term| term.to_string()), Type::TEXT),
-        (&(part.events.len() as i32), Type::INT4),
-        (&column(&events, |event| event.event_id.simple().to_string()), Type::TEXT_ARRAY),
-        (&column(&events, |event| event.lane().simple().to_string()), Type::TEXT_ARRAY),
-        (&column(&events, |event| event.state(&writer.policy).0), Type::TEXT_ARRAY),
-        (&column(&events, |event| event.state(&writer.policy).1), Type::TEXT_ARRAY),
-        (&column(&events, |event| &*event.topic), Type::TEXT_ARRAY),
-        (&column(&events, |event| &*event.event_type), Type::TEXT_ARRAY),
-        (&column(&events, |event| &*event.aggregate_type), Type::TEXT_ARRAY),
-        (&column(&events, |event| event.aggregate_id.as_deref().unwrap_or_default()), Type::TEXT_ARRAY),
-        (&column(&events, |event| event.aggregate_seq), Type::INT8_ARRAY),
-        (&column(&events, |event| event.schema_version), Type::INT4_ARRAY),
-        (&column(&events, |event| &*event.content_type), Type::TEXT_ARRAY),
-        (&column(&events, |event| &*event.headers), Type::TEXT_ARRAY),
-        (&column(&events, |event| if uploaded.is_some() { None } else { event.payload.as_deref() }), Type::BYTEA_ARRAY),
-        (&column(&events, |event| event.digest.0), Type::INT8_ARRAY),
-        (&column(&unlisted, |event| event.event_id.simple().to_string()), Type::TEXT_ARRAY),
-        (&Vec::from_iter(events.iter().filter_map(|event| event.past_id)), Type::INT8_ARRAY),
-    ];
+/// Selects the result of `queue_store` for each of the consumers `$1`, or no row if the guard fails. The arrays have their
+/// events one after the other. `$2` has the place of each consumer's last event, and `$3` its number of messages.
+///
+/// It locks all receivers' rows first, so that it holds no lane while it waits for one.
+fn enqueue_group_sql(queue: &Queue, guard: &str, has_unlisted: bool) -> String {
+    let schema = &queue.schema;
+    let own = "[s.first:s.last]";
 
-    let rows = cache.query(session, &sql, &parameters).await?;
-    Ok(rows.first().is_some_and(|row| row.get::<_, Option<i32>>(0).is_some()))
+    format!(
+        "WITH batch AS MATERIALIZED (
+           SELECT s.*, {schema}.queue_store(
+             s.consumer, NULL, $3[s.n], $4{own}::uuid[], $5{own}::uuid[], $6{own}, $7{own}, $8{own}, $9{own}, $10{own},
+             $11{own}, $12{own}, $13{own}, $14{own}, $15{own}::json[], $16{own}, $17{own}
+           ) AS stored
+           FROM (
+             SELECT n, $1[n] AS consumer, coalesce($2[n - 1], 0) + 1 AS first, $2[n] AS last
+             FROM generate_series(1, cardinality($1)) n
+           ) s
+           WHERE {guard}
+             AND {own_lanes}
+             AND ARRAY(
+               SELECT r.ctid
+               FROM {schema}.queue_receiver r
+               WHERE r.consumer = ANY ($1)
+               ORDER BY r.consumer
+               FOR UPDATE) <> '{{}}'
+         )
+         SELECT stored, {count_unlisted}
+         FROM batch s",
+        own_lanes = queue.has_no_kafka_topic_sql("k.consumer = ANY ($1)"),
+        count_unlisted =
+            if has_unlisted { count_unlisted_sql(schema, "s.consumer", &format!("$18{own}")) } else { "NULL".into() },
+    )
 }
 
 /// Stores the checkpoint and the events atomically. It selects no row if the checkpoint is refused, and NULL if
@@ -221,7 +314,8 @@ fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Op
         set_past_ids = if is_past { "WHERE set_config('postbox.past_ids', $19::text, true) <> ''" } else { "" },
         schema = writer.queue.schema,
         payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]")),
-        count_unlisted = if has_unlisted { count_unlisted_sql(&writer.queue.schema) } else { "NULL".into() },
+        count_unlisted =
+            if has_unlisted { count_unlisted_sql(&writer.queue.schema, "$1", "$18") } else { "NULL".into() },
     )
 }
 
@@ -250,17 +344,17 @@ fn admission_sql(writer: &Writer, part: Part<'_>) -> String {
 /// `failures`. Duplicates are left out, since the statement's snapshot shows the inbox from before the batch. `stored`
 /// is the result of `queue_store`, which is NULL if it has refused the batch.
 ///
-/// `$18` has their ids. `OFFSET 0` makes the planner look up each one, whatever it believes about the inbox's size.
-fn count_unlisted_sql(schema: &str) -> String {
+/// `ids` is an array of their ids. `OFFSET 0` makes the planner look up each one, whatever it believes about the inbox's size.
+fn count_unlisted_sql(schema: &str, consumer: &str, ids: &str) -> String {
     format!(
-        "{schema}.queue_count($1, 0, (
+        "{schema}.queue_count({consumer}, 0, (
            SELECT count(*)
-           FROM unnest($18::uuid[]) unlisted (id)
-           WHERE stored IS NOT NULL
+           FROM unnest({ids}::uuid[]) unlisted (id)
+           WHERE stored IS NOT NULL AND unlisted.id IS NOT NULL
              AND NOT EXISTS (
                SELECT
                FROM {schema}.inbox i
-               WHERE i.consumer = $1 AND i.event_id = unlisted.id
+               WHERE i.consumer = {consumer} AND i.event_id = unlisted.id
                OFFSET 0)))"
     )
 }

@@ -2,6 +2,7 @@
 
 use super::screening::SET_ASIDE;
 use crate::database::link::Link;
+use crate::database::queue::Queue;
 use crate::roster::additions::Additions;
 use crate::roster::consumer::StoredConsumer;
 use postbox_db::internal::sql::{Dialect, join};
@@ -48,17 +49,11 @@ impl Link {
         let mut receipts = HashMap::new();
 
         // A later table overrides an earlier one.
-        for (table, receipt) in
-            [("inbox", Receipt::Applied), ("queue", Receipt::Queued), ("queue_ignored", Receipt::Ignored)]
-        {
+        for (table, receipt) in [("inbox", Receipt::Applied), ("queue", Receipt::Queued)] {
             receipts.extend(self.find_in(table, consumer, events).await?.into_iter().map(|id| (id, receipt)));
         }
+        receipts.extend(self.ignored(consumer, events).await?.into_iter().map(|id| (id, Receipt::Ignored)));
         Ok(receipts)
-    }
-
-    /// Those of the events that the consumer has ignored because of their type.
-    pub async fn ignored(&self, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
-        self.find_in("queue_ignored", consumer, events).await
     }
 
     pub(crate) async fn find_in(&self, table: &str, consumer: &str, events: &[Uuid]) -> Result<Vec<Uuid>, SourceError> {
@@ -108,24 +103,28 @@ impl Link {
     ) -> Result<Vec<(String, u64)>, SourceError> {
         let queue = &self.queue;
         let is_wanted = self.is_wanted_sql(consumer);
+        let since = format!("{} - INTERVAL '{}' MINUTE", queue.now_sql(), period.as_secs().div_ceil(60));
 
         let count_types = format!(
             "SELECT event_type, count(*)
              FROM (
                SELECT event_type
                FROM {schema}.queue_ignored
-               WHERE {own_rows} AND {is_wanted} AND ignored_at > {now} - INTERVAL '{minutes}' MINUTE
+               WHERE {own_rows} AND {is_wanted} AND ignored_at > {since}
                LIMIT {COUNTED_MAX}
              ) counted
              GROUP BY event_type
              ORDER BY event_type",
             schema = queue.schema,
             own_rows = queue.consumers_sql(Some(&consumer.name)),
-            now = queue.now_sql(),
-            minutes = period.as_secs().div_ceil(60),
         );
-        let rows = self.query(ACTION, count_types).await?;
-        rows.iter().map(|row| Ok((row.text(0), row.int(1)?.unsigned_abs()))).collect()
+
+        let mut counts = Vec::new();
+        for row in self.query(ACTION, count_types).await? {
+            let shared = self.count_shared(&consumer.name, &row.text(0), &since, COUNTED_MAX).await?;
+            counts.push((row.text(0), row.int(1)?.unsigned_abs() + shared));
+        }
+        Ok(counts)
     }
 
     /// The number of events that were discarded when their type was removed, for each type that the consumer wants again.
@@ -235,7 +234,7 @@ impl Link {
                (SELECT ids_changed_us FROM {schema}.queue_consumer WHERE {own_rows}),
                {now}",
             now = queue.dialect.micros(queue.now_sql()),
-            retained_from = queue.dialect.micros(&self.retained_from_sql()),
+            retained_from = queue.dialect.micros(&queue.retained_from_sql()),
             moved_at = queue.dialect.micros("max(at)"),
             schema = queue.schema,
             own_rows = queue.consumers_sql(Some(consumer)),
@@ -259,12 +258,15 @@ impl Link {
         );
         Ok(self.query(ACTION, find_shortfall).await?.is_empty())
     }
+}
 
-    fn retained_from_sql(&self) -> String {
-        let schema = &self.queue.schema;
-        let now = self.queue.now_sql();
+impl Queue {
+    /// The time before which the inbox may forget an id.
+    pub(super) fn retained_from_sql(&self) -> String {
+        let schema = &self.schema;
+        let now = self.now_sql();
 
-        match self.queue.dialect {
+        match self.dialect {
             Dialect::Postgres => format!("({now} - {schema}.inbox_retention())"),
             Dialect::MySql => format!("({now} - INTERVAL {schema}.inbox_retention() DAY)"),
         }

@@ -130,7 +130,7 @@ impl Writer {
         let name = self.name();
         let event_id = queue.uuid_text_sql("e.event_id");
         let ids = Vec::from_iter(events.iter().map(|event| event.event_id));
-        let ignored = HashSet::<Uuid>::from_iter(self.link.ignored(&self.consumer, &ids).await?);
+        let ignored = HashSet::<Uuid>::from_iter(self.link.find_in("queue_ignored", &self.consumer, &ids).await?);
 
         // The last column tells whether the row is from the inbox.
         let columns = format!("{event_id}, coalesce(e.digest, 0), 1");

@@ -19,6 +19,23 @@ pub(crate) enum Command {
     Print,
 }
 
+/// The environment. Unrelated variables that are not UTF-8 are skipped.
+pub(crate) fn environment() -> Result<BTreeMap<String, String>, Failure> {
+    let mut environment = BTreeMap::new();
+    for (name, value) in std::env::vars_os() {
+        match (name.into_string(), value.into_string()) {
+            (Ok(name), Ok(value)) => {
+                environment.insert(name, value);
+            }
+            (Ok(name), Err(_)) if name.starts_with("POSTBOX_") || name == "DATABASE_URL" => {
+                return Err(Failure::usage(format!("environment variable {name}: its value is not UTF-8")));
+            }
+            _ => {}
+        }
+    }
+    Ok(environment)
+}
+
 /// Loads the configuration for any command, and prints its warnings to stderr.
 pub(crate) fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) -> Result<Settings, Failure> {
     Ok(Settings::load_with(file, environment, |warning| console::warning(&warning))?)

@@ -102,6 +102,11 @@ fn without_repeated_hints(text: &str) -> String {
 fn describe_pause(name: &str, pause: &Pause) -> String {
     let why = pause.why.as_ref().map(|why| format!(" ({why})")).unwrap_or_default();
     let by = escape::line(&format!("{}{why}", pause.who));
+
+    // That reason says what to do.
+    if pause.why.as_deref() == Some(postbox_queue::internal::COMMAND_PAUSE_REASON) {
+        return format!("paused since {} by {by}", pause.since);
+    }
     format!("paused since {} by {by}; hint: run `postbox resume {name}`", pause.since)
 }
 

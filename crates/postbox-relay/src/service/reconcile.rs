@@ -317,7 +317,10 @@ impl<'a> Target<'a> {
                 search.mark_id_found(id.into_bytes());
             }
             if let Some(queue) = queue {
-                result.ignored += queue.ignored(consumer, &ids).await?.len() as u64;
+                for id in queue.ignored(consumer, &ids).await? {
+                    search.mark_id_found(id.into_bytes());
+                    result.ignored += 1;
+                }
             }
         }
         Ok(expiry.clone())

@@ -88,20 +88,18 @@ fn batches_share_their_plans() {
     site.make_types_old(&["placed"]);
     let relay = service(&folder, &[]);
 
-    let count_ignored = "SELECT ignored FROM postbox.queue_counter WHERE consumer = 'refunds'";
     for events in 1..=10 {
         site.sql(PUBLISH);
-        until("the event is stored", || site.sql(count_ignored).concat() == [events.to_string()]);
+        until("the event is stored", || site.sql(COUNT_QUEUED).concat() == [events.to_string()]);
     }
     relay.stop();
 
-    assert_eq!(site.sql(COUNT_QUEUED).concat(), ["10"]);
-    // `WITH admitted` stores a batch for one consumer: here, ten batches for each of two.
-    assert_eq!(logged(&site, &[" execute ", "WITH admitted"]), 20);
+    assert_eq!(site.value("SELECT ignored FROM postbox.queue_counter WHERE consumer = 'refunds'"), "10");
+    assert_eq!(logged(&site, &[" execute ", ".queue_store("]), 10);
     assert_eq!(logged(&site, &["SELECT topic, revision"]), 0, "a batch needs no other statement");
-    // The statement has another text for `refunds`, which does not list the event's type. Each text is parsed for its
-    // first use, and once more when its second use prepares it.
-    assert_eq!(logged(&site, &[" parse ", "WITH admitted"]), 4, "twice with unlisted events, and twice without");
+    // Only the first event is also stored for `refunds`, and so has a statement of its own. The other statement is parsed for
+    // its first use, and once more when its second use prepares it.
+    assert_eq!(logged(&site, &[" parse ", ".queue_store("]), 3);
 }
 
 #[test]

@@ -3,6 +3,7 @@
 mod connections;
 mod costs;
 mod dumps;
+mod growth;
 mod lone_events;
 mod plans;
 mod statistics;

@@ -14,8 +14,8 @@ use tokio_postgres::{Client, NoTls};
 /// A step that reads the backlog exceeds `READS_MAX` at both sizes.
 const SIZES: [i64; 2] = [200, 1_000];
 
-/// The most buffers and rows that one step may read. The costliest reads about 85.
-const READS_MAX: i64 = 120;
+/// The most buffers and rows that one step may read. The costliest reads about 125.
+const READS_MAX: i64 = 160;
 
 /// A session settles on a generic plan at a statement's sixth run.
 const RUNS_TO_CACHE: usize = 6;

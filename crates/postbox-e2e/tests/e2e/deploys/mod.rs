@@ -7,6 +7,7 @@ mod default_policy;
 mod destinations;
 mod handlers;
 mod handover;
+mod ignored;
 mod installations;
 mod lists;
 mod mistakes;

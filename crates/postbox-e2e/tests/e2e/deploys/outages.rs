@@ -85,7 +85,7 @@ fn survive_an_outage(server: Server, error: fn() -> HandlerError) {
 }
 
 fn a_few_bad_events_cause_no_wait(server: Server) {
-    let (site, _relay) = site_with_mails(server, 100);
+    let (site, _relay) = site_with_mails(server, 200);
     let (program, _) = mailer(|number| match number % 10 {
         0 => Some(refusal()),
         1..=3 => Some(HandlerError::permanent("no such address")),
@@ -93,8 +93,8 @@ fn a_few_bad_events_cause_no_wait(server: Server) {
     });
 
     let _worker = program.start(&site);
-    site.wait_for_sql("SELECT count(*) FROM effect", "60");
-    site.wait_for_sql("SELECT count(*) FROM postbox.queue WHERE attempts >= 2", "10");
+    site.wait_for_sql("SELECT count(*) FROM effect", "120");
+    site.wait_for_sql("SELECT count(*) FROM postbox.queue WHERE attempts >= 3", "20");
     assert_eq!(site.number(WAITING_TYPES), 0);
 }
 

@@ -13,6 +13,7 @@ on_all_servers! {
     a_longer_history_goes_ahead_of_an_earlier_backfill
     a_backfill_above_the_limit_pauses_no_other_consumer
     killed_rebuilds_apply_each_event_once
+    an_interrupted_rebuild_must_be_finished_or_given_up
 }
 
 fn recipe() -> &'static str {
@@ -191,4 +192,26 @@ fn killed_rebuilds_apply_each_event_once(server: Server) {
     for name in names.into_iter().chain(["mail"]) {
         assert_in_order(&site.apply_numbers(name, count), 0..count);
     }
+}
+
+fn an_interrupted_rebuild_must_be_finished_or_given_up(server: Server) {
+    let site = DeploySite::new(server);
+    let _relay = relay_with(&site, "7d", false);
+    site.deliver_numbers(0..20);
+
+    for name in ["finished", "abandoned"] {
+        let mut add = site.folder.command(&["consumers", "add", name, "--since", "all", "--yes"]);
+        assert_eq!(add.env("FAILPOINT", "acting:1=abort").output().unwrap().status.code(), None);
+    }
+    assert!(!site.folder.run(&["status"]).stdout.contains("postbox resume"));
+
+    for line in ["resume finished", "consumers rename finished other --yes"] {
+        site.folder.run(&Vec::from_iter(line.split(' '))).failed_with(1, &["unfinished backfill"]);
+    }
+    site.postbox("consumers add finished --since all --yes");
+    assert_in_order(&site.apply_numbers("finished", 20), 0..20);
+
+    site.follow(&site.folder.run(&["resume", "abandoned"]).stderr, "unfinished backfill", "abandoned");
+    site.deliver_numbers(20..21);
+    assert_eq!(site.apply_numbers("abandoned", 1).last(), Some(&20));
 }

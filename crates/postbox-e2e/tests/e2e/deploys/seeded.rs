@@ -422,7 +422,10 @@ impl Run<'_> {
                 "SELECT o.payload
                  FROM postbox.queue_ignored g
                  JOIN postbox.outbox o ON o.event_id = {id}
-                 WHERE g.consumer = '{name}'"
+                 WHERE g.consumer = '{name}' OR position('\n{name}\n' IN g.consumers) > 0 AND NOT EXISTS (
+                   SELECT 1
+                   FROM postbox.inbox i
+                   WHERE i.consumer = '{name}' AND i.event_id = g.event_id)"
             );
 
             self.oracle.request(name, numbers(site, &ignored));

@@ -15,6 +15,7 @@ use crate::receive::targets::{Target, targets};
 use crate::roster::consumer::MAIN_STREAM;
 use crate::roster::list::Roster;
 use crate::store::event::{Outcome, QueueEvent};
+use crate::store::together::{Share, store_shares};
 use async_trait::async_trait;
 use postbox_db::internal::with_causes;
 use postbox_engine::{Limits, Message, SendError, SendErrorKind, Sink, SourceError};
@@ -63,6 +64,14 @@ struct Delivery<'a> {
     batches: Vec<(Target, Vec<QueueEvent>)>,
 }
 
+#[derive(Clone, Copy, PartialEq)]
+enum Stored {
+    All,
+    GuardFailed,
+    /// A consumer was renamed, or has lost a row.
+    RowMissing,
+}
+
 impl QueueSink {
     /// Does not connect.
     pub(super) fn new(stream: Arc<StreamOptions>, databases: Vec<Arc<Queues>>, is_secondary: bool) -> QueueSink {
@@ -96,8 +105,8 @@ impl QueueSink {
         };
 
         // Even an empty delivery confirms its roster, because a consumer may have been added since it was read.
-        for delivery in &deliveries {
-            if !self.store(delivery).await? {
+        for delivery in &mut deliveries {
+            if !Box::pin(self.store(delivery)).await? {
                 return Ok(None);
             }
         }
@@ -149,37 +158,63 @@ impl QueueSink {
     }
 
     /// Returns false if the database's list has changed.
-    async fn store(&self, Delivery { queues, roster, batches }: &Delivery<'_>) -> Result<bool, SendError> {
-        let mut capacities = self.capacities.lock().await;
-        let mut is_confirmed = false;
-        let mut problem = None;
+    async fn store(&self, Delivery { queues, roster, batches }: &mut Delivery<'_>) -> Result<bool, SendError> {
+        let queues = *queues;
+        let roster = &**roster;
 
-        for (target, events) in batches.iter().filter(|(_, events)| !events.is_empty()) {
-            let capacity = capacities.entry((queues.source.clone(), target.name.clone())).or_default();
-            if !capacity.is_left(queues, target).await.map_err(unavailable)? {
-                problem = Some(full_message(&target.name, target.settings.events_max));
-                break;
-            }
+        let unseparated = &mut *batches;
+        let separate =
+            |session: Arc<Session>| async move { queues.ignoring.separate(&session.link, roster, unseparated).await };
+        let separated = queues.call(separate).await.map_err(unavailable)?;
 
-            capacity.add(events.len());
-            // A stream has neither a receiver's lease nor a position in a broker.
-            let store = queues.with_writer(target, |writer| async move { writer.store(None, None, events).await });
-            if !store.await.map_err(unavailable)? {
-                problem = Some(ROW_DELETED.into());
-                break;
-            }
-            is_confirmed = true;
+        let filled = Vec::from_iter(batches.iter().filter(|(_, events)| !events.is_empty()));
+        if let Some(problem) = self.reserve(queues, &filled).await.map_err(unavailable)? {
+            let is_current = queues.confirm(roster).await.map_err(unavailable)?;
+            return if is_current { Err(SendError::new(SendErrorKind::Unavailable, problem)) } else { Ok(false) };
         }
+
+        let filled = &filled;
+        let store = |session: Arc<Session>| async move {
+            let mut shares = Vec::new();
+            for (target, events) in filled {
+                shares.push(Share { writer: session.writer(&target.name, &target.policy).await?, events });
+            }
+
+            let Some(refused) = store_shares(shares).await? else { return Ok(Stored::All) };
+            Ok(if session.link.can_receive(&refused).await? { Stored::GuardFailed } else { Stored::RowMissing })
+        };
+        let stored = queues.call(store).await.map_err(unavailable)?;
 
         // A stored batch has tested the roster's guard, which saves a query.
-        let has_passed_guard = is_confirmed && problem.is_none();
-        let is_current = has_passed_guard || queues.confirm(roster).await.map_err(unavailable)?;
-
-        // A failed guard also makes the writer store nothing. So a problem counts only if the roster is still current.
-        match problem {
-            Some(problem) if is_current => Err(SendError::new(SendErrorKind::Unavailable, problem)),
-            _ => Ok(is_current),
+        let has_passed_guard = stored == Stored::All && !filled.is_empty();
+        if !has_passed_guard && !queues.confirm(roster).await.map_err(unavailable)? {
+            return Ok(false);
         }
+
+        match stored {
+            Stored::All => queues.ignoring.confirm(separated),
+            Stored::GuardFailed => return Ok(false), // a late heartbeat has made it hold again
+            Stored::RowMissing => return Err(SendError::new(SendErrorKind::Unavailable, ROW_DELETED)),
+        }
+        Ok(true)
+    }
+
+    /// Counts the events towards their queues' limits. Returns the message for a queue that is full.
+    async fn reserve(
+        &self,
+        queues: &Queues,
+        batches: &[&(Target, Vec<QueueEvent>)],
+    ) -> Result<Option<String>, SourceError> {
+        let mut capacities = self.capacities.lock().await;
+
+        for (target, events) in batches {
+            let capacity = capacities.entry((queues.source.clone(), target.name.clone())).or_default();
+            if !capacity.is_left(queues, target).await? {
+                return Ok(Some(full_message(&target.name, target.settings.events_max)));
+            }
+            capacity.add(events.len());
+        }
+        Ok(None)
     }
 }
 

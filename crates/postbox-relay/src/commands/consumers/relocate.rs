@@ -13,7 +13,7 @@ pub(super) async fn run(service: &Service, Relocate { name, to, change }: Reloca
 
     // These variables describe the present service. The others may have the broker's credentials.
     let is_general = |(key, _): &(String, String)| key != "DATABASE_URL" && !key.starts_with("POSTBOX_");
-    let environment = BTreeMap::from_iter(crate::cli::environment()?.into_iter().filter(is_general));
+    let environment = BTreeMap::from_iter(config::environment()?.into_iter().filter(is_general));
     let settings = config::load(Some(&to), &environment)?;
 
     if settings.receive.get(&name).is_none_or(|section| section.is_fed_by_streams()) {

@@ -1,8 +1,9 @@
 -- Waiting together while a handler's dependency is down.
 --
--- A type waits once 16 of its events have failed in a row, each in another lane. A request to try later counts as a failure,
--- and a permanent error does not. Workers then park the lanes that begin with that type, which uses no attempt. One lane at
--- a time runs as a probe, and any success of the type ends the wait.
+-- A type waits once 16 of its events have failed their first attempt in a row, each in another lane. Retries do not count,
+-- because those of a few bad events follow each other when the queue is quiet. A request to try later counts as a failure, and a
+-- permanent error does not. Workers then park the lanes that begin with that type, which uses no attempt. One lane at a time runs
+-- as a probe, and any success of the type ends the wait.
 --
 -- A parked lane is due in the ninth millennium. Each type has two days there: one for the events that have not failed, and
 -- one for those that have. Within its day, a lane keeps the order in which it was parked. The first day begins
@@ -18,7 +19,11 @@ BEGIN
 
   SELECT max(left(e.event_type, 255)) INTO type
   FROM {schema}.queue e
-  WHERE e.consumer = who AND e.lane = this AND e.id = place;
+  WHERE e.consumer = who AND e.lane = this AND e.id = place
+    AND (e.attempts <= 1 OR EXISTS (
+      SELECT 1
+      FROM {schema}.queue_outage w
+      WHERE w.consumer = who AND w.event_type = CAST(left(e.event_type, 255) AS BINARY) AND w.since IS NOT NULL));
 
   -- MySQL assigns from left to right, so `since` sees the new lanes.
   IF type IS NOT NULL THEN

@@ -42,7 +42,8 @@ CREATE TABLE {schema}.queue_consumer (
   is_new         boolean        NOT NULL DEFAULT FALSE,  -- queue_admit() has not seen it yet
   may_replace    varbinary(255),                         -- the older consumer of which it may be the new name
 
-  rate           varbinary(16)                           -- such as `14/s`; see rate.sql
+  rate           varbinary(16),                          -- such as `14/s`; see rate.sql
+  is_backfilling boolean        NOT NULL DEFAULT FALSE   -- it stays paused until a backfill has finished
 ) ENGINE = InnoDB;
 
 -- When the first event of each type arrived; see new_types.sql.
@@ -90,11 +91,15 @@ CREATE TABLE {schema}.queue_declaration (
 
 -- The events in the inbox that were passed over because of their type. Such an event is no duplicate once the consumer
 -- wants its type. A relay or a receiver deletes a row after the inbox's retention.
+--
+-- A stream stores most such events only once, with an empty `consumer`, and puts nothing into the inbox. That row counts for
+-- each name in `consumers` until its inbox has the event.
 CREATE TABLE {schema}.queue_ignored (
   consumer   varbinary(255)  NOT NULL,
   event_id   binary(16)      NOT NULL,
   event_type varbinary(1020) NOT NULL,  -- its first 255 characters
   ignored_at datetime(6)     NOT NULL,
+  consumers  mediumblob,                -- names, each between two line feeds
 
   PRIMARY KEY (consumer, event_id),
   KEY queue_ignored_type (consumer, event_type, ignored_at),

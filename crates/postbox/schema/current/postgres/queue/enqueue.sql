@@ -1,7 +1,42 @@
 -- Adding events to their lanes.
---
--- Each function here upserts into queue_lane with `DO UPDATE .. WHERE`. That creates a missing lane, and locks an
--- existing one even if it stays unchanged. The lock keeps queue_advance() from removing the lane before the events commit.
+
+-- Makes each lane begin no later than its element of `heads`. It creates a missing lane, and locks an existing one, which keeps
+-- queue_advance() from removing it before the new events commit. The lanes must be distinct and sorted. Unless the caller has
+-- locked them all, it must have locked the receiver's row.
+CREATE FUNCTION {schema}.queue_open_lanes(consumer text, lanes uuid[], heads bigint[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  lowered integer[];
+  this    integer;
+BEGIN
+  -- A lane's newest version usually has the highest head.
+  WITH locked AS MATERIALIZED (
+    SELECT n, (
+      SELECT l.head
+      FROM {schema}.queue_lane l
+      WHERE l.consumer = consumer AND l.lane = lanes[n]
+      ORDER BY l.head DESC
+      LIMIT 1
+      FOR UPDATE) AS head
+    FROM generate_series(1, cardinality(lanes)) n),
+  added AS (
+    INSERT INTO {schema}.queue_lane (consumer, lane, head)
+    SELECT consumer, lanes[k.n], heads[k.n]
+    FROM locked k
+    WHERE k.head IS NULL)
+  SELECT array_agg(k.n) INTO lowered
+  FROM locked k
+  WHERE heads[k.n] < k.head;
+
+  FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
+    UPDATE {schema}.queue_lane l
+    SET head = heads[this], due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
+    WHERE l.consumer = consumer AND l.lane = lanes[this];
+  END LOOP;
+END $body$;
 
 -- Forgets that these events were ignored, and returns those that were.
 CREATE FUNCTION {schema}.queue_reconsider(consumer text, event_ids uuid[])
@@ -142,16 +177,34 @@ BEGIN
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
-  -- The lanes are locked last, because workers skip or wait for them until the commit.
-  INSERT INTO {schema}.queue_lane AS l (consumer, lane, head)
-  SELECT consumer, s.lane, min(s.id)
-  FROM stored s
-  WHERE s.state IN ('new', 'dead')
-  GROUP BY s.lane
-  ORDER BY s.lane
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = excluded.head, due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
-  WHERE excluded.head < l.head;
+  -- The lanes are locked last, because workers skip or wait for them until the commit. New ids lower no head, so this is all
+  -- that queue_open_lanes() would do. A call would add a fifth to the cost of a lone event.
+  INSERT INTO {schema}.queue_lane (consumer, lane, head)
+  SELECT consumer, first.lane, first.id
+  FROM (
+    SELECT s.lane, min(s.id) AS id
+    FROM stored s
+    WHERE s.state IN ('new', 'dead') AND past_ids IS NULL
+    GROUP BY s.lane
+    ORDER BY s.lane
+    OFFSET 0) first
+  WHERE (
+    SELECT l.head
+    FROM {schema}.queue_lane l
+    WHERE l.consumer = consumer AND l.lane = first.lane
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE) IS NULL;
+
+  IF past_ids IS NOT NULL THEN
+    PERFORM {schema}.queue_open_lanes(consumer, array_agg(first.lane), array_agg(first.id))
+    FROM (
+      SELECT lanes[n] AS lane, min(past_ids[n]) AS id
+      FROM generate_series(1, total) n
+      WHERE states[n] IN ('new', 'dead') AND is_repeat[n] IS NOT TRUE
+      GROUP BY 1
+      ORDER BY 1) first;
+  END IF;
 
   last_id := last_id + total;
 
@@ -207,11 +260,7 @@ BEGIN
   SET id = new_id, state = 'suspect', attempts = 0, retry_at = NULL
   WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  INSERT INTO {schema}.queue_lane AS l (consumer, lane, head)
-  VALUES (consumer, lane, new_id)
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = l.head
-  WHERE false;
+  PERFORM {schema}.queue_open_lanes(consumer, ARRAY[lane], ARRAY[new_id]);
 END $body$;
 
 -- Moves a lane's early events into it, for as long as their numbers are consecutive, and returns how many it moved.
@@ -275,11 +324,7 @@ BEGIN
     ON CONFLICT ON CONSTRAINT queue_position_pkey DO UPDATE
     SET seq = excluded.seq;
 
-    INSERT INTO {schema}.queue_lane AS l (consumer, lane, head)
-    VALUES (consumer, lane, last_id + 1)
-    ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-    SET head = l.head
-    WHERE false;
+    PERFORM {schema}.queue_open_lanes(consumer, ARRAY[lane], ARRAY[last_id + 1]);
   END IF;
 
   RETURN moved;

@@ -18,6 +18,9 @@ BEGIN
 END $body$;
 
 -- Call this first in the handler's transaction. Its row lock keeps the lease for as long as that transaction is open.
+--
+-- If the lease refuses the handler's own commit, only a commit after finish_lease() can succeed. This function then writes the
+-- outcome at once, which saves a second update.
 CREATE FUNCTION {schema}.begin_lease(lease text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -30,7 +33,9 @@ DECLARE
   setting text;
 BEGIN
   UPDATE {schema}.queue_lease s
-  SET state = 'started', started_by = pg_current_xact_id()
+  SET state = CASE WHEN s.refuses_commit THEN 'done' ELSE 'started' END,
+    ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
+    started_by = pg_current_xact_id()
   WHERE s.id = lease::uuid AND s.state = 'open'
   RETURNING s.ctid, s.refuses_commit, date_part('epoch', s.retry_at - s.taken_at) * 1000 INTO address, refuses, time_ms;
   IF NOT FOUND THEN
@@ -66,6 +71,7 @@ BEGIN
 
   -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
   IF refuses THEN
+    setting := set_config('postbox.lease_done', lease, true);
     EXECUTE
       $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT {schema}.queue_refuse_commit()$guard$;
   END IF;
@@ -116,6 +122,21 @@ BEGIN
     FROM {schema}.queue_lease s
     WHERE s.id = lease::uuid AND s.state = 'started'
     FOR UPDATE;
+
+    -- RESET ALL also removes the setting.
+    IF NOT FOUND AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
+      SELECT s.ctid INTO address
+      FROM {schema}.queue_lease s
+      WHERE s.id = lease::uuid AND s.started_by = pg_current_xact_id();
+    END IF;
+  ELSIF current_setting('postbox.lease_done', true) = lease
+    AND current_setting('search_path') = current_setting('postbox.search_path')
+    AND clock_timestamp() < now() + interval '100 ms'
+    AND NOT at_commit
+  THEN
+    -- A slower handler needs a new ended_at, because the next dispatch_leases() looks only for leases that have just ended.
+    CLOSE guard;
+    RETURN true;
   ELSIF current_setting('transaction_read_only') = 'on' AND NOT at_commit THEN
     PERFORM {schema}.queue_finish_at_commit(lease);
     RETURN true;

@@ -1,8 +1,9 @@
 -- Waiting together while a handler's dependency is down.
 --
--- A type waits once 16 of its events have failed in a row, each in another lane. A request to try later counts as a failure,
--- and a permanent error does not. Workers then park the lanes that begin with that type, which uses no attempt. One lane at
--- a time runs as a probe, and any success of the type ends the wait.
+-- A type waits once 16 of its events have failed their first attempt in a row, each in another lane. Retries do not count,
+-- because those of a few bad events follow each other when the queue is quiet. A request to try later counts as a failure, and a
+-- permanent error does not. Workers then park the lanes that begin with that type, which uses no attempt. One lane at a time runs
+-- as a probe, and any success of the type ends the wait.
 --
 -- A parked lane is due in the ninth millennium. Each type has two days there: one for the events that have not failed, and
 -- one for those that have. Within its day, a lane keeps the order in which it was parked.
@@ -24,6 +25,10 @@ AS $body$
   SELECT $1, left(e.event_type, 255), ARRAY[$2], $2, $3
   FROM {schema}.queue e
   WHERE e.consumer = $1 AND e.lane = $2 AND e.id = $3
+    AND (e.attempts <= 1 OR EXISTS (
+      SELECT
+      FROM {schema}.queue_outage w
+      WHERE w.consumer = $1 AND w.event_type = left(e.event_type, 255) AND w.since IS NOT NULL))
   ON CONFLICT ON CONSTRAINT queue_outage_pkey DO UPDATE
   SET lanes = CASE WHEN o.since IS NULL THEN array_remove(o.lanes, $2) || $2 ELSE o.lanes END,
     since = coalesce(o.since, CASE WHEN cardinality(array_remove(o.lanes, $2)) >= 15 THEN now() END),

@@ -36,6 +36,8 @@ BEGIN
     SELECT l.ctid
     FROM {schema}.queue_lane l
     WHERE l.consumer = consumer AND l.lane = this
+    ORDER BY l.head DESC
+    LIMIT 1
     FOR UPDATE))
   INTO addresses
   FROM unnest(lanes) this;

@@ -39,7 +39,8 @@ CREATE TABLE {schema}.queue_consumer (
   is_new         boolean NOT NULL DEFAULT false,                  -- queue_admit() has not seen it yet
   may_replace    text COLLATE "C",                                -- the older consumer of which it may be the new name
 
-  rate           text                                             -- such as `14/s`; see rate.sql
+  rate           text,                                            -- such as `14/s`; see rate.sql
+  is_backfilling boolean NOT NULL DEFAULT false                   -- it stays paused until a backfill has finished
 );
 
 -- When the first event of each type arrived; see new_types.sql.
@@ -85,11 +86,15 @@ CREATE TABLE {schema}.queue_declaration (
 
 -- The events in the inbox that were passed over because of their type. Such an event is no duplicate once the consumer
 -- wants its type. A relay or a receiver deletes a row after the inbox's retention.
+--
+-- A stream stores most such events only once, with an empty `consumer`, and puts nothing into the inbox. That row counts for
+-- each name in `consumers` until its inbox has the event.
 CREATE TABLE {schema}.queue_ignored (
   ignored_at timestamptz NOT NULL DEFAULT now(),
   event_id   uuid        NOT NULL,
   consumer   text COLLATE "C" NOT NULL,
   event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
+  consumers  text,                               -- names, each between two line feeds
   PRIMARY KEY (consumer, event_id)
 );
 
@@ -210,12 +215,15 @@ CREATE TABLE {schema}.queue_outage (
 
 -- One row for each lane that has events. Only short transactions lock these rows, in the order of `lane`. A handler's
 -- transaction never does.
+--
+-- An open snapshot keeps a busy lane's old versions, and a unique check would visit all those with the same key. The key
+-- therefore includes `head`. A lane still has only one row, because whoever adds one has locked the receiver's row.
 CREATE TABLE {schema}.queue_lane (
   head     bigint NOT NULL,                      -- no event in the lane has a lower id
   due_at   timestamptz DEFAULT now(),            -- null while leased, infinity while blocked; see resting.sql and outages.sql
   lane     uuid   NOT NULL,
   consumer text COLLATE "C" NOT NULL,
-  PRIMARY KEY (consumer, lane)
+  CONSTRAINT queue_lane_head PRIMARY KEY (consumer, lane, head)
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);
 
 CREATE INDEX queue_lane_due ON {schema}.queue_lane (consumer, due_at)
@@ -225,8 +233,8 @@ WHERE due_at IS NOT NULL;
 -- lanes[i]. A lease has no outcome yet in these states:
 --
 --   open       The events have been taken.
---   started    begin_lease() sets this, and finish_lease() replaces it in the same transaction. If another transaction
---              can see this state, the handler has committed by itself.
+--   started    Unless the lease refuses a handler's commit, begin_lease() sets this, and finish_lease() replaces it in the
+--              same transaction. If another transaction can see this state, the handler has committed by itself.
 --
 -- Every other state is an outcome, which queue_close() records before it deletes the row:
 --

@@ -259,10 +259,7 @@ BEGIN
   FROM returned r;
 
   IF first_id IS NOT NULL THEN
-    INSERT INTO {schema}.queue_lane AS l (consumer, lane, head)
-    VALUES (consumer, lane, first_id)
-    ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-    SET head = least(l.head, excluded.head), due_at = CASE WHEN excluded.head < l.head THEN now() ELSE l.due_at END;
+    PERFORM {schema}.queue_open_lanes(consumer, ARRAY[lane], ARRAY[first_id]);
   END IF;
 
   IF has_late THEN

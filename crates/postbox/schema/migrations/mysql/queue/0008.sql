@@ -2,16 +2,18 @@
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
 -- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
+-- have a rate, and a type waits in an outage. A stream records an ignored event once. The routines in removed.sql only fail
+-- with their upgrade step.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
 SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
 
 ALTER TABLE {schema}.queue_consumer
-  ADD COLUMN is_new      boolean NOT NULL DEFAULT FALSE,
-  ADD COLUMN may_replace varbinary(255),
-  ADD COLUMN rate        varbinary(16);
+  ADD COLUMN is_new         boolean NOT NULL DEFAULT FALSE,
+  ADD COLUMN may_replace    varbinary(255),
+  ADD COLUMN rate           varbinary(16),
+  ADD COLUMN is_backfilling boolean NOT NULL DEFAULT FALSE;
 
 ALTER TABLE {schema}.queue_counter
   ADD COLUMN late_at  datetime(6),
@@ -21,6 +23,9 @@ ALTER TABLE {schema}.queue_worker
   ADD COLUMN timeout_ms int,
   ADD COLUMN refused    mediumtext,
   ADD COLUMN rate       varbinary(16);
+
+ALTER TABLE {schema}.queue_ignored
+  ADD COLUMN consumers mediumblob;
 
 SET lock_wait_timeout = @postbox_lock_wait;
 
@@ -104,7 +109,7 @@ DELIMITER ;;
 -- install: queue_next_resting d13c63c05d1132d5
 -- install: queue_allowance 8df8d21c75fc726c
 -- install: queue_spend ac9d83d225e54371
--- install: queue_note_failure fd819a5497a574a4
+-- install: queue_note_failure b7df4eb0f533f178
 -- install: queue_park 67907f67a1160659
 -- install: queue_probe ed8410e02ef84f00
 -- install: queue_review_outages 1b1e88fe83f45068

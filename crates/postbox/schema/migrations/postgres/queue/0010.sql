@@ -2,7 +2,8 @@
 -- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
 -- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
 -- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. The routines in removed.sql only fail with their upgrade step.
+-- have a rate, and a type waits in an outage. A busy lane's cost stays flat beside an open snapshot, and a stream records an
+-- ignored event once. The routines in removed.sql only fail with their upgrade step.
 
 -- The view comes before its table, because its readers lock them in that order.
 CREATE OR REPLACE VIEW {schema}.queue_event AS
@@ -57,9 +58,10 @@ CROSS JOIN LATERAL (
 ) done (applied_at);
 
 ALTER TABLE {schema}.queue_consumer
-  ADD COLUMN is_new      boolean NOT NULL DEFAULT false,
-  ADD COLUMN may_replace text COLLATE "C",
-  ADD COLUMN rate        text;
+  ADD COLUMN is_new         boolean NOT NULL DEFAULT false,
+  ADD COLUMN may_replace    text COLLATE "C",
+  ADD COLUMN rate           text,
+  ADD COLUMN is_backfilling boolean NOT NULL DEFAULT false;
 
 ALTER TABLE {schema}.queue_counter
   ADD COLUMN late_at  timestamptz,
@@ -69,6 +71,14 @@ ALTER TABLE {schema}.queue_worker
   ADD COLUMN timeout_ms integer,
   ADD COLUMN refused    jsonb,
   ADD COLUMN rate       text;
+
+ALTER TABLE {schema}.queue_ignored
+  ADD COLUMN consumers text;
+
+-- The new name makes a routine of the earlier version fail, if it is still running and expects the old key.
+ALTER TABLE {schema}.queue_lane
+  DROP CONSTRAINT queue_lane_pkey,
+  ADD CONSTRAINT queue_lane_head PRIMARY KEY (consumer, lane, head);
 
 -- Finds the events that a backfill has placed.
 CREATE INDEX queue_past ON {schema}.queue (consumer, event_id)
@@ -143,16 +153,20 @@ COMMENT ON TABLE {schema}.queue_future IS
 -- install: queue_covers 0c6f412902eefeda
 -- install: queue_find_older 0152417729216529
 -- install: queue_admit b1333e50400c3d93
+-- install: queue_open_lanes ed02fdd1c7962295
+-- install: queue_append c710bb7ad1d0fc18
+-- install: queue_promote f0210aa8af1b2a1c
+-- install: queue_advance 6af0a4c55ca32bf7
 -- install: queue_note_unhandled 6126ac05820f5e41
 -- install: queue_pass_over 7de9f3000427a8a8
 -- install: queue_returning 0462ad253bd0eca9
 -- install: queue_mark_overtaken f687d397142391bd
--- install: queue_return_lane c43642edcd145f52
+-- install: queue_return_lane dcd124a7b9d9bbc2
 -- install: queue_policy 7a6f6c94c9c0e20e
 -- install: queue_record eebd8b523a66a18c
 -- install: queue_close cffffff5b64bde8d
 -- install: queue_predict_death ffe0cac3bf21df81
--- install: queue_store 74221c0abd3c750b
+-- install: queue_store 50f6417f5a122225
 -- install: queue_lease_due 89d4502e7dc224fb
 -- install: queue_serve 50394f3c48940387
 -- install: dispatch_leases 20171e72a283b21d
@@ -167,15 +181,15 @@ COMMENT ON TABLE {schema}.queue_future IS
 -- install: queue_allowance 0a955ec36eba5f2a
 -- install: queue_spend fe14b62383639c39
 -- install: queue_parked_at 554ab117c94c7246
--- install: queue_note_failure b7ee5c321797ad59
+-- install: queue_note_failure 5010990bca0ece80
 -- install: queue_note_success 147170422a829c5b
 -- install: queue_park 5af58ef1635ebe42
 -- install: queue_probe 7e0ee785e5f07aeb
 -- install: queue_review_outages b271988ff95bec36
 -- install: queue_wake 08fa8e074f9366b7
 -- install: queue_postpone 37baba1b8c518325
--- install: begin_lease 8d126e34b9f6fae5
--- install: finish_lease 343e4163bba4b07f
+-- install: begin_lease d4f4561e00774072
+-- install: finish_lease f696065f815548ae
 -- install: queue_seize a7bf27b805b86da5
 -- install: queue_heartbeat d4661b373d1d12a3
 -- install: queue_lease_heads 3351b215c00eba8a
@@ -254,7 +268,8 @@ BEGIN
       'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
       'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
       'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
-      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages')
+      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages',
+      'queue_open_lanes')
     JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
     CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
     WHERE c.oid = queue AND added.proacl IS NOT NULL
