@@ -1395,8 +1395,10 @@ BEGIN
   THEN
     -- Transactions that notify commit one at a time, which is slow with a distant standby. So a writer skips while another
     -- has yet to commit its notification. With a lock for each second, a long transaction silences only those that began with it.
-    IF NOT pg_try_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA, date_part('epoch', now())::bigint)) THEN
-      RETURN NULL;
+    IF has_function_privilege('pg_try_advisory_xact_lock(bigint)'::regprocedure, 'EXECUTE') THEN
+      IF NOT pg_try_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA, date_part('epoch', now())::bigint)) THEN
+        RETURN NULL;
+      END IF;
     END IF;
 
     -- A lone event lets the next writer notify too, so the relay need not look again. After two events within 20 ms, all
@@ -1409,7 +1411,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 9, '5cd2350692929587', 4);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 9, 'c5b0ff412233051b', 4);
 END IF;
 END $postbox$;
 SET LOCAL standard_conforming_strings = on;

@@ -7649,8 +7649,6 @@ DECLARE
   last_id   bigint;
   fresh     uuid[];
   is_repeat boolean[];                           -- for each event; null if all are fresh
-  opened    uuid[];                              -- the lanes that get events, and the id of the first in each
-  heads     bigint[];
   this      uuid;
   past_ids  bigint[] := nullif(current_setting('postbox.past_ids', true), '');
 BEGIN
@@ -7722,16 +7720,34 @@ BEGIN
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
-  SELECT array_agg(first.lane), array_agg(first.id) INTO opened, heads
+  -- The lanes are locked last, because workers skip or wait for them until the commit. New ids lower no head, so this is all
+  -- that queue_open_lanes() would do. A call would add a fifth to the cost of a lone event.
+  INSERT INTO "postbox".queue_lane (consumer, lane, head)
+  SELECT consumer, first.lane, first.id
   FROM (
     SELECT s.lane, min(s.id) AS id
     FROM stored s
-    WHERE s.state IN ('new', 'dead')
+    WHERE s.state IN ('new', 'dead') AND past_ids IS NULL
     GROUP BY s.lane
-    ORDER BY s.lane) first;
+    ORDER BY s.lane
+    OFFSET 0) first
+  WHERE (
+    SELECT l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = first.lane
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE) IS NULL;
 
-  -- The lanes are locked last, because workers skip or wait for them until the commit.
-  PERFORM "postbox".queue_open_lanes(consumer, opened, heads);
+  IF past_ids IS NOT NULL THEN
+    PERFORM "postbox".queue_open_lanes(consumer, array_agg(first.lane), array_agg(first.id))
+    FROM (
+      SELECT lanes[n] AS lane, min(past_ids[n]) AS id
+      FROM generate_series(1, total) n
+      WHERE states[n] IN ('new', 'dead') AND is_repeat[n] IS NOT TRUE
+      GROUP BY 1
+      ORDER BY 1) first;
+  END IF;
 
   last_id := last_id + total;
 
@@ -8953,6 +8969,13 @@ BEGIN
     FROM "postbox".queue_lease s
     WHERE s.id = lease::uuid AND s.state = 'started'
     FOR UPDATE;
+
+    -- RESET ALL also removes the setting.
+    IF NOT FOUND AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
+      SELECT s.ctid INTO address
+      FROM "postbox".queue_lease s
+      WHERE s.id = lease::uuid AND s.started_by = pg_current_xact_id();
+    END IF;
   ELSIF current_setting('postbox.lease_done', true) = lease
     AND current_setting('search_path') = current_setting('postbox.search_path')
     AND clock_timestamp() < now() + interval '100 ms'
@@ -9588,7 +9611,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, '19083b0924462327', 7);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, 'dd55d80fc7b30208', 7);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction
