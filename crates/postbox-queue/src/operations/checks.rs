@@ -85,7 +85,7 @@ impl Queue {
         let is_unflushed = rows.first().map(|row| row.int(0)).transpose()?.is_some_and(|setting| setting != 1);
 
         Ok(is_unflushed.then(|| {
-            Finding::warning("a server crash can lose events that the broker has already forgotten".into())
+            Finding::warning("a server crash can lose events that have already been delivered to the queue".into())
                 .with_remedy("set innodb_flush_log_at_trx_commit to 1".into())
         }))
     }

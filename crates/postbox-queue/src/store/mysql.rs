@@ -68,12 +68,25 @@ pub(super) async fn store_group(shares: &[Share<'_>], guard: &str) -> Result<boo
     let names = SQL.literals(shares.iter().map(|share| &share.writer.consumer));
     let guard = format!("{guard} AND {}", queue.has_no_kafka_topic_sql(&format!("k.consumer IN {names}")));
 
-    for (index, Share { writer, events }) in shares.iter().enumerate() {
-        // The guard is tested once, when all receivers' rows are locked.
-        let is_last = index + 1 == shares.len();
-        let part = Part { events, term: None, guard: if is_last { &guard } else { "TRUE" }, checkpoint: None, is_last };
+    // Waiting for one receiver's row while holding another's could deadlock with a command, and would hold up workers.
+    let lock_receivers = format!(
+        "BEGIN;
+         SELECT 1
+         FROM {schema}.queue_receiver FORCE INDEX (PRIMARY)
+         WHERE consumer IN {names}
+         FOR UPDATE SKIP LOCKED",
+        schema = queue.schema,
+    );
+    if shares[0].writer.query(ACTION, lock_receivers).await?.len() < shares.len() {
+        return shares[0].writer.query(ACTION, "ROLLBACK".into()).await.map(|_| false);
+    }
 
-        let Ok(mut statements) = prepare(writer, part, index == 0).await? else { return Ok(false) };
+    for (index, Share { writer, events }) in shares.iter().enumerate() {
+        let guard = if index == 0 { &guard } else { "TRUE" };
+        let is_last = index + 1 == shares.len();
+        let part = Part { events, term: None, guard, checkpoint: None, is_last };
+
+        let Ok(mut statements) = prepare(writer, part, false).await? else { return Ok(false) };
         statements.extend(is_last.then(|| "COMMIT".into()));
         writer.link.connection.batch(ACTION, statements).await?;
     }
