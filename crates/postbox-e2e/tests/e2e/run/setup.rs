@@ -181,7 +181,10 @@ fn from_takes_a_release_or_a_version() {
     let after_version = script("9");
     let (_, of_queue) = after_version.split_once("-- postbox, schema").unwrap();
 
-    assert!(of_queue.contains("declare_worker") && !of_queue.contains("queue_lane ("), "{of_queue}");
+    assert!(
+        of_queue.contains("declare_worker") && !of_queue.contains("CREATE TABLE \"postbox\".queue_lane"),
+        "{of_queue}"
+    );
     assert!(script("0.6.0").ends_with(of_queue));
 }
 

@@ -65,9 +65,10 @@ pub(super) fn require_one_consumer(service: &Service, request: &OperationRequest
     let settings = &service.settings;
     let is_target =
         |stream: &&String| request.to.as_ref().or(request.selection.stream.as_ref()).is_none_or(|it| it == *stream);
+    let has_consumers = !settings.receive.is_empty();
 
     match settings.stream.keys().filter(is_target).find(|stream| settings.fills_queues(stream)) {
-        Some(stream) if request.from_archive => Err(Failure::failed(format!(
+        Some(stream) if request.from_archive && has_consumers => Err(Failure::failed(format!(
             "nothing was changed: every consumer of stream {stream} would get the archived events that it lacks, after its \
              newer ones"
         ))
