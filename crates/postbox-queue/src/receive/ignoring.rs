@@ -9,10 +9,12 @@ use crate::store::event::QueueEvent;
 use crate::store::ignored::{SAMPLE_INTERVAL, SharedRows};
 use crate::sync::locked;
 use postbox_engine::SourceError;
-use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Mutex;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::sync::{Arc, Mutex};
 use tokio::time::Instant;
+
+/// One consumer's events. It shares them with the other consumers, so that it needs no copy of those that it ignores.
+pub(super) type Batch = (Target, Vec<Arc<QueueEvent>>);
 
 /// A consumer, its revision and an event type.
 type Sample = (String, i64, String);
@@ -38,34 +40,44 @@ impl Ignoring {
         &self,
         link: &Link,
         roster: &Roster,
-        batches: &mut [(Target, Vec<QueueEvent>)],
+        batches: &mut [Batch],
     ) -> Result<Separated, SourceError> {
         let mut separated = Separated::default();
         let mut rows = SharedRows::default();
 
         for (target, events) in batches {
-            if let Cow::Owned(marked) = link.keep_unlisted(&target.policy, events).await? {
-                *events = marked;
+            for (index, outcome) in link.admit_unlisted(&target.policy, events).await? {
+                Arc::make_mut(&mut events[index]).outcome = outcome;
             }
 
             let revision = roster.get(&target.name).map_or(0, |consumer| consumer.revision);
             let sampled_at = locked(&self.sampled_at);
+            let mut seen_types = HashSet::new();
+            let before = events.len();
+
             events.retain(|event| {
                 // The consumer may have applied a repeated event at a time when it listed that type.
                 if !event.is_unlisted(&target.policy) || event.repeat_of.is_some() {
                     return true;
                 }
 
-                let sample = (target.name.clone(), revision, event.event_type.clone());
-                let has_sample = sampled_at.get(&sample).is_some_and(|at| at.elapsed() < SAMPLE_INTERVAL);
-                if !has_sample && separated.samples.insert(sample, Instant::now()).is_none() {
-                    return true;
+                if !seen_types.contains(&event.event_type) {
+                    seen_types.insert(event.event_type.clone());
+
+                    let sample = (target.name.clone(), revision, event.event_type.clone());
+                    if sampled_at.get(&sample).is_none_or(|at| at.elapsed() >= SAMPLE_INTERVAL) {
+                        separated.samples.insert(sample, Instant::now());
+                        return true;
+                    }
                 }
 
                 rows.add(event, &target.name);
-                *separated.counts.entry(target.name.clone()).or_default() += 1;
                 false
             });
+
+            if events.len() < before {
+                separated.counts.insert(target.name.clone(), (before - events.len()) as u64);
+            }
         }
 
         link.store_shared(rows).await?;

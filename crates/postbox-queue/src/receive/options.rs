@@ -143,7 +143,7 @@ struct RelayKeys {
 }
 
 /// `[receive.NAME.fields]`: where a message has each attribute. With `None`, the decoder looks for the usual fields.
-#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct Fields {
     pub event_id: Option<Field>,
@@ -340,6 +340,17 @@ impl ConsumerOptions {
     /// Whether streams deliver into the queue, so that it has no receiver.
     pub fn is_fed_by_streams(&self) -> bool {
         self.from == Some(SinkType::QUEUE)
+    }
+
+    /// Whether both consumers turn a stream's message into the same event.
+    pub(super) fn decodes_like(&self, other: &ConsumerOptions) -> bool {
+        let is_direct = |options: &ConsumerOptions| options.is_fed_by_streams() && options.registry.is_none();
+
+        is_direct(self)
+            && is_direct(other)
+            && self.fields == other.fields
+            && self.order == other.order
+            && self.event_bytes_max == other.event_bytes_max
     }
 
     /// Whether this stream fills the consumer's queue, provided that its sink is `queue`.

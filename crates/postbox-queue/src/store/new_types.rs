@@ -8,6 +8,7 @@ use crate::database::link::Link;
 use crate::sync::locked;
 use postbox_db::internal::sql::{Dialect, join};
 use postbox_engine::SourceError;
+use std::borrow::Borrow;
 use std::collections::{BTreeSet, HashSet};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -56,8 +57,11 @@ impl Link {
     }
 
     /// The types of these events that are new.
-    pub(super) async fn new_types_of<'a>(&self, events: &'a [QueueEvent]) -> Result<HashSet<&'a str>, SourceError> {
-        let candidates = events.iter().filter(|event| event.may_get_handler());
+    pub(super) async fn new_types_of<'a>(
+        &self,
+        events: &'a [impl Borrow<QueueEvent>],
+    ) -> Result<HashSet<&'a str>, SourceError> {
+        let candidates = events.iter().map(Borrow::borrow).filter(|event| event.may_get_handler());
         let mut types = BTreeSet::new();
         types.extend(candidates.map(|event| &*event.event_type));
 

@@ -9,6 +9,7 @@ on_all_servers! {
     the_warning_stays_after_a_backfill_of_the_first_event
     a_renamed_consumer_gets_what_its_old_name_has_ignored
     status_and_trace_show_what_each_consumer_has_ignored
+    consumers_of_one_batch_keep_their_own_types_and_limits
 }
 
 fn want(site: &DeploySite, consumer: &str, event_type: &str) {
@@ -79,4 +80,20 @@ fn status_and_trace_show_what_each_consumer_has_ignored(server: Server) {
     for (consumer, state) in [("billing ", "pending"), ("mail ", "ignored"), ("mail2 ", "ignored")] {
         assert!(trace.lines().any(|line| line.contains(consumer) && line.contains(state)), "{trace}");
     }
+}
+
+fn consumers_of_one_batch_keep_their_own_types_and_limits(server: Server) {
+    let site = DeploySite::new(server);
+    let consumers = [("a", ""), ("b", "event_bytes_max = '1KB'"), ("c", "event_types = ['paid']"), ("d", "")];
+    let _relay = site.lead(&format!("--config {}", site.queue_file(&consumers)));
+
+    site.sql(&format!(
+        "INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, payload)
+         VALUES ('order', '1', 'placed', '1'), ('order', '1', 'paid', '\"{}\"')",
+        "x".repeat(2_000)
+    ));
+    site.wait_for_status("pending", 0);
+
+    assert_eq!(consumers.map(|(name, _)| site.apply(name)), ["placed paid", "placed", "paid", "placed paid"]);
+    assert_eq!(site.sql("SELECT consumer FROM postbox.queue WHERE state = 'dead'"), [["b"]]);
 }

@@ -9,6 +9,7 @@
 
 use crate::receive::capacity::{Capacity, full_message};
 use crate::receive::decode::is_heartbeat;
+use crate::receive::ignoring::Batch;
 use crate::receive::queues::{Queues, Session};
 use crate::receive::stream::StreamOptions;
 use crate::receive::targets::{Target, targets};
@@ -61,7 +62,7 @@ pub(super) struct QueueSink {
 struct Delivery<'a> {
     queues: &'a Queues,
     roster: Arc<Roster>,
-    batches: Vec<(Target, Vec<QueueEvent>)>,
+    batches: Vec<Batch>,
 }
 
 #[derive(Clone, Copy, PartialEq)]
@@ -167,7 +168,11 @@ impl QueueSink {
             |session: Arc<Session>| async move { queues.ignoring.separate(&session.link, roster, unseparated).await };
         let separated = queues.call(separate).await.map_err(unavailable)?;
 
-        let filled = Vec::from_iter(batches.iter().filter(|(_, events)| !events.is_empty()));
+        let mut filled = Vec::new();
+        for (target, events) in batches.iter_mut().filter(|(_, events)| !events.is_empty()) {
+            filled.push((&*target, Vec::from_iter(events.drain(..).map(Arc::unwrap_or_clone))));
+        }
+
         if let Some(problem) = self.reserve(queues, &filled).await.map_err(unavailable)? {
             let is_current = queues.confirm(roster).await.map_err(unavailable)?;
             return if is_current { Err(SendError::new(SendErrorKind::Unavailable, problem)) } else { Ok(false) };
@@ -203,7 +208,7 @@ impl QueueSink {
     async fn reserve(
         &self,
         queues: &Queues,
-        batches: &[&(Target, Vec<QueueEvent>)],
+        batches: &[(&Target, Vec<QueueEvent>)],
     ) -> Result<Option<String>, SourceError> {
         let mut capacities = self.capacities.lock().await;
 
@@ -249,12 +254,33 @@ fn is_event(message: &Message) -> bool {
 
 /// Adds a message to the batches of the consumers that want it. If it cannot be decoded, it is dead in their queues.
 fn add_secondary(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendError> {
-    let batches = deliveries.iter_mut().flat_map(|delivery| &mut delivery.batches);
-
-    for (target, events) in batches.filter(|(target, _)| is_event(message) && target.wants(message)) {
-        events.push(target.decode(message));
+    if is_event(message) {
+        for (events, event) in decode_for_each(message, deliveries) {
+            events.push(event);
+        }
     }
     Ok(())
+}
+
+/// The batch of each consumer that wants the message, and its event. Most consumers decode alike, and share one event.
+fn decode_for_each<'a>(
+    message: &Message,
+    deliveries: &'a mut [Delivery<'_>],
+) -> Vec<(&'a mut Vec<Arc<QueueEvent>>, Arc<QueueEvent>)> {
+    let batches = deliveries.iter_mut().flat_map(|delivery| &mut delivery.batches);
+    let mut previous: Option<(&Target, Arc<QueueEvent>)> = None;
+    let mut decoded = Vec::new();
+
+    for (target, events) in batches.filter(|(target, _)| target.wants(message)) {
+        let event = match previous {
+            Some((other, event)) if other.settings.decodes_like(&target.settings) => event,
+            _ => Arc::new(target.decode(message)),
+        };
+
+        decoded.push((events, event.clone()));
+        previous = Some((target, event));
+    }
+    decoded
 }
 
 /// Adds each message to the batches of the consumers that want it.
@@ -282,14 +308,10 @@ fn add(message: &Message, deliveries: &mut [Delivery<'_>]) -> Result<(), SendErr
         return Ok(());
     }
 
-    let batches = deliveries.iter_mut().flat_map(|delivery| &mut delivery.batches);
-    let mut decoded = Vec::new();
-    for (target, events) in batches.filter(|(target, _)| target.wants(message)) {
-        match target.decode(message) {
-            QueueEvent { outcome: Outcome::Undecodable(error), .. } => {
-                return Err(SendError::new(SendErrorKind::Rejected, error));
-            }
-            event => decoded.push((events, event)),
+    let decoded = decode_for_each(message, deliveries);
+    for (_, event) in &decoded {
+        if let Outcome::Undecodable(error) = &event.outcome {
+            return Err(SendError::new(SendErrorKind::Rejected, error.clone()));
         }
     }
 
