@@ -4,6 +4,7 @@ import base64
 import json
 import os
 import queue
+import signal
 import sqlite3
 import subprocess
 import threading
@@ -230,6 +231,11 @@ class Driver:
 
     def wait(self):
         return self.process.wait(DEADLINE_S)
+
+    def freeze(self):
+        """Returns once all threads have stopped. On a busy machine, some go on for a while after the signal."""
+        self.process.send_signal(signal.SIGSTOP)
+        os.waitpid(self.process.pid, os.WUNTRACED)
 
     def kill(self):
         self.process.kill()

@@ -20,7 +20,7 @@ def survives_a_freeze(queue, first, second, *, statement_hangs=False):
 
     frozen = queue.worker(timeout_s=TIMEOUT_S, **first)
     session = queue.held()
-    frozen.process.send_signal(signal.SIGSTOP)
+    frozen.freeze()
 
     if not statement_hangs:
         queue.release()

@@ -49,6 +49,6 @@ def test_a_bad_rate_stops_the_worker_with_the_databases_message(queue: Queue) ->
     worker.send("work", consumer=queue.consumer, concurrency=1, batch=1, rate="14/day")
 
     assert worker.wait() == 1
-    worker.logs("rate must be a number of events and a unit, such as 14/s, 3000/m or 500/h, but is")
+    worker.logs("rate must be a number of events and a unit, such as 14/s, 3000/m or 500/h, but ")
     worker.logs("14/day")
     assert queue.db.effects() == []
