@@ -57,6 +57,10 @@ impl Object {
         matches!(self.kind, Kind::Function | Kind::Procedure)
     }
 
+    pub(super) fn kind_and_name(&self) -> (Kind, &'static str) {
+        (self.kind, self.name)
+    }
+
     /// A routine's name and parameters, as `GRANT` takes them, with the placeholder `{schema}`.
     pub(crate) fn signature(&self) -> String {
         format!("{{schema}}.{}({})", self.name, self.parameters.join(", "))

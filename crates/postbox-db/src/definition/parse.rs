@@ -44,6 +44,8 @@ impl Parser {
         let mut latest = None;
         let mut block_owner = None;
         let mut follows_drop = false;
+        // The kinds and names that are dropped, and not created again.
+        let mut dropped = Vec::new();
 
         for tokens in statement_tokens(script, self.product) {
             let text = span(script, &tokens);
@@ -53,7 +55,9 @@ impl Parser {
                 ("CREATE", _) => {
                     latest = self.create(&tokens, follows_drop);
                     block_owner = latest.filter(|index| owns_blocks(&self.objects[*index])).or(block_owner);
+                    dropped.retain(|name| Some(*name) != latest.map(|index| self.objects[index].kind_and_name()));
                 }
+                ("DROP", _) => dropped.extend(dropped_by(&tokens)),
                 ("ALTER", _) => self.alter_table(&tokens),
                 ("COMMENT", _) => self.comment_on_table(&tokens),
                 ("INSERT" | "DO", Some(table)) => self.add_to_table(table, Kind::Rows, "", text.into()),
@@ -65,6 +69,8 @@ impl Parser {
             follows_drop = verb == "DROP";
             self.position += 1;
         }
+
+        self.objects.retain(|object| !dropped.contains(&object.kind_and_name()));
     }
 
     /// Returns the index of the object, unless it is of an unknown kind.
@@ -216,6 +222,11 @@ fn kind_of(keyword: &str) -> Option<Kind> {
         "EVENT" => Kind::Event,
         _ => return None,
     })
+}
+
+fn dropped_by(tokens: Tokens<'_>) -> Option<(Kind, &'static str)> {
+    let (kind, rest) = skip(tokens, &["DROP"]).split_first()?;
+    Some((kind_of(kind.text)?, split_name(rest)?.0))
 }
 
 /// The table into which a statement or a block inserts.

@@ -3,7 +3,7 @@
 mod catalogs;
 mod routines;
 
-use super::{Catalog, Kind, Object, Product, lexer};
+use super::{Catalog, Kind, Object, Parser, Product, lexer};
 use std::collections::HashSet;
 
 const PRODUCTS: [Product; 3] = [Product::Postgres, Product::MySql, Product::Sqlite];
@@ -34,6 +34,23 @@ fn each_current_statement_belongs_to_an_object_that_is_created_once() {
             for (position, statement) in lexer::statements(&script, product).into_iter().enumerate() {
                 assert!(positions.contains(&position), "{product:?}: {statement}");
             }
+        }
+    }
+}
+
+/// Otherwise `check` would miss an object that a migration has dropped, and `repair` would bring it back.
+#[test]
+fn the_migrations_leave_no_object_that_the_current_schema_lacks() {
+    for product in PRODUCTS {
+        for part in product.parts() {
+            let mut parser = Parser::new(product);
+            part.steps.iter().for_each(|step| parser.read_migration(step.script()));
+
+            let current = catalog_of(&product.objects(part, i32::MAX));
+            let mut left = parser.finish();
+            left.retain(|object| object.kind != Kind::Rows && !current.has(object));
+
+            assert_eq!(Vec::from_iter(left.iter().map(Object::key)), [""; 0], "{product:?} {}", part.name);
         }
     }
 }

@@ -43,7 +43,7 @@ pub(crate) fn follow_hints(folder: &Folder, run_sql: impl Fn(&str)) {
     assert!(!followed.is_empty(), "check has noticed nothing");
 }
 
-/// The first failure, or else the first warning that advises a repair or a migration, with its hint.
+/// The first failure, or else the first finding that advises a repair or a migration, with its hint.
 fn first_problem(folder: &Folder) -> Option<String> {
     let check = folder.run(&["check"]);
     // `check` prints a hint on an indented line of its own. Join it to its problem.
@@ -52,6 +52,7 @@ fn first_problem(folder: &Folder) -> Option<String> {
     let failure = report.lines().find(|line| line.starts_with("FAIL"));
     assert_eq!(failure.is_none(), check.code == Some(0), "{check:?}");
 
-    let warning = report.lines().find(|line| line.contains("`postbox repair") || line.contains("`postbox migrate"));
-    failure.or(warning).map(Into::into)
+    let commands = ["`postbox repair", "`postbox migrate", "hint: postbox migrate"];
+    let advice = report.lines().find(|line| commands.iter().any(|command| line.contains(command)));
+    failure.or(advice).map(Into::into)
 }

@@ -6,7 +6,7 @@ use crate::admin::Finding;
 use crate::outbox::postgres::schema::layout;
 use crate::outbox::postgres::state::id_bounds;
 use crate::outbox::postgres::state::identity::verify_identity;
-use postbox::schema::{POSTGRES, quote};
+use postbox::schema::{POSTGRES, Part, quote};
 use postbox_db::internal::postgres::{catalog, migrate, partitions};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, failed, with_timeout};
@@ -77,19 +77,24 @@ async fn check_versions(session: &Session, schema: &str, findings: &mut Vec<Find
         // Versions count from 1, and 0 means that the part is not installed. The queue's own checks report an older queue.
         let newest = part.steps.len() as i32;
         if (1..newest).contains(&version) && part.name != "queue" {
-            findings.push(upgrade_advice(part.name, version, newest));
+            findings.push(upgrade_advice(part, version));
         }
     }
     Ok(())
 }
 
 /// An older version still works, so the finding passes.
-fn upgrade_advice(part: &str, version: i32, newest: i32) -> Finding {
-    let what = match part {
+fn upgrade_advice(part: &Part, version: i32) -> Finding {
+    let name = part.name;
+    let newest = part.steps.len();
+    let what = match name {
         "outbox" => format!("outbox: version {newest} is needed for {}", missing_features(version)),
-        _ => format!("{part}: passing ids of any type and jsonb to its functions needs version {newest}"),
+        _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
     };
-    Finding { remedy: Some(format!("upgrade all relays, then run: postbox migrate {part}")), ..good(what) }
+
+    let stops_running_relays = part.steps.iter().any(|step| step.compatible_from() > version);
+    let first = if stops_running_relays { "upgrade all relays, then run: " } else { "" };
+    Finding { remedy: Some(format!("{first}postbox migrate {name}")), ..good(what) }
 }
 
 /// Compares the configured retention with the one that `postbox migrate` stored in the schema.
@@ -136,6 +141,7 @@ fn missing_features(version: i32) -> String {
         (6, "comparing the relays' destinations"),
         (7, "the setting commit_order"),
         (8, "cheaper writes"),
+        (9, "writers that do not wait for each other's commits"),
     ];
 
     let missing = features.into_iter().filter(|(added_in, _)| version < *added_in);
