@@ -116,15 +116,17 @@ fn lost_leases(dialect: Dialect, schema: &str) -> Fault {
 fn lost_lanes(dialect: Dialect, schema: &str, version: i32) -> Fault {
     let force_index = dialect.force_index("PRIMARY");
     let heads = format!(
-        "SELECT e.consumer, e.lane, min(e.id) AS id
-         FROM {schema}.queue e
-         WHERE e.{IN_LANE}
-           AND (
-             SELECT l.head <= e.id
-             FROM {schema}.queue_lane l{force_index}
-             WHERE l.consumer = e.consumer AND l.lane = e.lane
-           ) IS NOT TRUE
-         GROUP BY e.consumer, e.lane"
+        "SELECT e.consumer, e.lane, e.id
+         FROM (
+           SELECT consumer, lane, min(id) AS id
+           FROM {schema}.queue
+           WHERE {IN_LANE}
+           GROUP BY consumer, lane) e
+         WHERE (
+           SELECT l.head <= e.id
+           FROM {schema}.queue_lane l{force_index}
+           WHERE l.consumer = e.consumer AND l.lane = e.lane
+         ) IS NOT TRUE"
     );
 
     let (change, fix_sql) = match dialect {

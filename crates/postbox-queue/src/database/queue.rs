@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 pub(crate) const MIGRATE_HINT: &str = "run `postbox migrate queue`";
 
 /// The condition for a row of the view `queue_event` whose event has stepped aside. Its retry has no real time.
-pub(crate) const IS_ASIDE: &str = "(state = 'retry' AND retry_at >= '9999-01-01')";
+/// The view computes `state` for each mention, so that test comes last.
+pub(crate) const IS_ASIDE: &str = "(retry_at IS NOT NULL AND retry_at >= '9999-01-01' AND state = 'retry')";
 /// The same in the table `queue`. A kept event of a new type has that state too, but no time.
 pub(crate) const HAS_STEPPED_ASIDE: &str = "(state = 'aside' AND retry_at IS NOT NULL)";
 

@@ -96,11 +96,15 @@ impl Admin for Queue {
             states => format!("IN {}", self.dialect.literals(states)),
         };
 
+        // Only the rows within the limit are formatted.
         let list_events = format!(
             "SELECT consumer, {event_id}, event_type, aggregate_type, aggregate_id, state, attempts, {received_at}, error
-             FROM {rows} AND state {states}
-             ORDER BY received_at DESC, id DESC
-             LIMIT {limit}",
+             FROM (
+               SELECT consumer, id, event_id, event_type, aggregate_type, aggregate_id, state, attempts, received_at, error
+               FROM {rows} AND state {states}
+               ORDER BY received_at DESC, id DESC
+               LIMIT {limit}) newest
+             ORDER BY received_at DESC, id DESC",
             event_id = self.uuid_text_sql("event_id"),
             received_at = self.dialect.micros("received_at"),
             limit = limit.min(i64::MAX as usize),

@@ -59,9 +59,9 @@ impl Queue {
 
     /// Warns of the configured consumers that the database does not list. One migration registers all of them.
     async fn unregistered_consumers(&self) -> Result<Option<Finding>, SourceError> {
-        let registered = self.consumers().await?;
+        let registered = self.registered().await?;
         let names = self.consumers.iter().map(String::as_str);
-        let missing = Vec::from_iter(names.filter(|name| registered.iter().all(|status| status.consumer != *name)));
+        let missing = Vec::from_iter(names.filter(|name| registered.iter().all(|known| known != name)));
 
         let what = match &missing[..] {
             [] => return Ok(None),

@@ -135,6 +135,14 @@ impl Queue {
         self.query(ACTION, format!("SELECT {}.queue_is_copy()::int", self.schema)).await?[0].flag(0)
     }
 
+    /// The configured consumers that the database knows.
+    pub(super) async fn registered(&self) -> Result<Vec<String>, SourceError> {
+        if self.consumers.is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok(self.read_receivers().await?.into_iter().map(|receiver| receiver.consumer).collect())
+    }
+
     async fn read_receivers(&self) -> Result<Vec<Receiver>, SourceError> {
         let schema = &self.schema;
         let now = self.dialect.now();

@@ -79,7 +79,12 @@ pub(super) fn run(scale: Scale) -> Result<()> {
 fn fill(site: &Site<'_>, events: u64, payload_bytes: usize) -> Result<String> {
     site.sql("SELECT postbox.declare_consumer('billing')")?;
     site.write(events, payload_bytes)?;
-    shell::output(site.postbox(&["relay", "--once"]))?;
+
+    let mut relay = site.postbox(&["relay", "--once"]);
+    relay.env("POSTBOX__STREAM__MAIN__SINK", "queue");
+    relay.env("POSTBOX__RECEIVE__BILLING__FROM", "queue");
+    relay.env("POSTBOX__RECEIVE__BILLING__EVENTS_MAX", (2 * events).to_string());
+    shell::output(relay)?;
 
     site.sql(
         "UPDATE postbox.queue SET state = 'dead', attempts = 1, error = 'it failed' WHERE id <= 100;
