@@ -49,6 +49,7 @@ def test_a_bad_rate_stops_the_worker_with_the_databases_message(queue: Queue) ->
     worker.send("work", consumer=queue.consumer, concurrency=1, batch=1, rate="14/day")
 
     assert worker.wait() == 1
-    worker.logs("rate must be a number of events and a unit, such as 14/s, 3000/m or 500/h, but ")
+    verb = {"postgres": "is", "mysql": "has"}[queue.db.kind]
+    worker.logs(f"rate must be a number of events and a unit, such as 14/s, 3000/m or 500/h, but {verb}")
     worker.logs("14/day")
     assert queue.db.effects() == []

@@ -70,6 +70,8 @@ def server_url(variable, server):
     reason = f"{variable} is not set; hint: set it to the URL of {server}"
     if os.environ.get("TEST_REQUIRE_DATABASES") == "1":
         pytest.fail(f"TEST_REQUIRE_DATABASES is 1, but {reason}", pytrace=False)
+
+    # A contributor without this server can still run the other tests. CI requires the databases.
     pytest.skip(reason)
 
 

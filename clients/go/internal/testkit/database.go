@@ -65,8 +65,9 @@ func runWithoutDatabase(m suite) error {
 		return errors.New("TEST_REQUIRE_DATABASES is 1, but " + missingURL)
 	}
 
-	// An example cannot skip itself.
 	flag.Parse()
+
+	// The examples need a database too, and an example cannot skip itself.
 	skip := flag.Lookup("test.skip").Value
 	if err := skip.Set(strings.TrimSuffix("^Example|"+skip.String(), "|")); err != nil {
 		return err
