@@ -256,6 +256,8 @@ impl Command {
         match self {
             // An erasure must not report success without having searched the queues.
             Command::Events(events::Command::Erase(_)) => Err(error.into()),
+            // Consumers that cannot be read must not count as none.
+            Command::Events(events::Command::Replay { options, .. }) if options.protects_order() => Err(error.into()),
             // These lead to the migration, which a damaged or copied database may need first.
             Command::Check(_) | Command::Repair(_) | Command::Rebase(_) => Ok(None),
             // The result would leave out the stored consumers.

@@ -79,6 +79,21 @@ fn a_missing_archive_is_refused_until_it_is_back() {
 }
 
 #[test]
+fn a_replay_from_the_archive_is_refused_if_the_consumers_cannot_be_read() {
+    let (site, relay) = site_with_history(Server::Postgres, true, 30, 40);
+    site.postbox("consumers add search --yes");
+    relay.stop();
+
+    let before = site.number("SELECT count(*) FROM postbox.outbox");
+    site.sql("ALTER TABLE postbox.queue_declaration RENAME TO hidden");
+
+    site.folder
+        .run(&["events", "replay", "--archive", "--since", "90d", "--yes"])
+        .failed_with(1, &["queue_declaration"]);
+    assert_eq!(site.number("SELECT count(*) FROM postbox.outbox"), before);
+}
+
+#[test]
 fn a_replay_from_the_archive_asks_first_and_can_name_one_consumer() {
     let (site, _relay) = site_with_history(Server::Postgres, true, 30, 40);
     for name in ["search", "audit"] {

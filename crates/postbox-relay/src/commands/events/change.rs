@@ -46,6 +46,13 @@ pub(crate) struct ReplayOptions {
     allow_late: bool,
 }
 
+impl ReplayOptions {
+    /// Whether the replay is refused if it would reach consumers after their newer events.
+    pub(crate) fn protects_order(&self) -> bool {
+        self.archive && !self.allow_late
+    }
+}
+
 pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay: ReplayOptions) -> Result<(), Failure> {
     let request = OperationRequest {
         verb,
