@@ -6,6 +6,7 @@ import re
 import subprocess
 import uuid
 from collections.abc import Sequence
+from typing import Any
 
 from harness import postbox, postbox_command, unique, until
 
@@ -32,10 +33,10 @@ class Queue:
         self.db.insert("postbox.queue_receiver", consumer=self.consumer)
         self.db.insert("postbox.queue_consumer", consumer=self.consumer, dead_blocks=True, **policy)
 
-    def add(self, name, *script, event_type="script", schema_version=1, followed_by: Sequence[list[str]] = ()):
+    def add(self, name, *script, followed_by: Sequence[list[str]] = (), **columns: object):
         """Puts the first event of the aggregate `name` straight into the queue, and returns its id.
 
-        `followed_by` has the scripts of the aggregate's further events.
+        `followed_by` has the scripts of the aggregate's further events. `columns` are set in each event's row.
         """
         scripts = [script, *followed_by]
         event_ids = [uuid.uuid4() for _ in scripts]
@@ -44,8 +45,8 @@ class Queue:
 
         lane = {"consumer": self.consumer, "lane": stored_ids[0]}
         row = {"state": "new", "is_raw": False, "received_at": now}
-        row |= {"topic": "order", "aggregate_type": "order", "aggregate_id": name, "event_type": event_type}
-        row |= {"schema_version": schema_version, "content_type": "application/json", "headers": "{}"}
+        row |= {"topic": "order", "aggregate_type": "order", "aggregate_id": name, "event_type": "script"}
+        row |= {"schema_version": 1, "content_type": "application/json", "headers": "{}", **columns}
 
         head = self.added + 1
         for stored_id, commands in zip(stored_ids, scripts, strict=True):
@@ -89,6 +90,11 @@ class Queue:
         until("the events are received", lambda: self.db.column(received) >= [self.sent])
         driver.ok("work", consumer=self.consumer, concurrency=concurrency, batch=batch, **settings)
         return driver
+
+    def run_until_empty(self, **settings: object) -> dict[str, Any]:
+        """Runs a worker in a new process, and returns the driver's answer."""
+        driver = self.start(self.db)
+        return driver.ask("work", consumer=self.consumer, concurrency=1, batch=1, until_empty=True, **settings)
 
     def applied(self, count):
         """Waits for this many effects of the handler of `raw`."""

@@ -67,6 +67,28 @@ def test_a_permanent_error_kills_only_its_event_and_the_worker_ends_when_nothing
     assert queue.db.column("SELECT failures FROM postbox.queue_counter") == [2]
 
 
+def test_without_order_a_dead_event_holds_back_no_other(queue: Queue) -> None:
+    queue.register()
+    queue.add("order", "permanent", followed_by=[[f"sql {write('order', 'a')}"]] * 3)
+
+    queue.worker(order="none")
+    assert (queue.settled(), queue.written("order")) == ({"order": 1}, "aaa")
+
+
+def test_a_run_until_empty_ends_with_the_obstacle_that_the_database_names(queue: Queue) -> None:
+    queue.register()
+    queue.add("first")
+    assert "error" not in queue.run_until_empty()
+
+    # Another process has the same handlers under a new name, so the database asks whether it is a renamed consumer.
+    queue.consumer = "invoicing"
+    answer = queue.run_until_empty()
+
+    assert "error" in answer
+    assert "is new and waits" in answer["message"]
+    assert queue.db.column("SELECT name FROM postbox.queue_worker") == []
+
+
 def test_deaths_are_logged_and_repeats_are_counted(queue: Queue) -> None:
     queue.register(attempts_max=3)
     for number in range(10):
@@ -125,13 +147,14 @@ def test_each_warning_of_the_database_is_logged_once(queue: Queue) -> None:
 
 
 def test_a_worker_waits_for_the_queues_migration_and_says_so(adapter, tmp_path, start):
-    version_of_release_0_6 = {"postgres": 9, "mysql": 7}[adapter["database"]]
-    queue = Queue(Database(adapter["database"], tmp_path, queue_version=version_of_release_0_6), start)
+    version_of_release_0_7 = {"postgres": 10, "mysql": 8}[adapter["database"]]
+    queue = Queue(Database(adapter["database"], tmp_path, queue_version=version_of_release_0_7), start)
     queue.register()
     queue.add("waiting", f"sql {write('waiting', 'a')}")
 
     stopped = queue.worker()
     stopped.logs("postbox migrate")
+    stopped.logs("Upgrading from 0.7.0")
     stopped.process.send_signal(signal.SIGTERM)
     assert stopped.wait() in (0, 143)  # a JVM reports the signal
 
