@@ -147,8 +147,8 @@ def test_each_warning_of_the_database_is_logged_once(queue: Queue) -> None:
 
 
 def test_a_worker_waits_for_the_queues_migration_and_says_so(adapter, tmp_path, start):
-    version_of_release_0_7 = {"postgres": 10, "mysql": 8}[adapter["database"]]
-    queue = Queue(Database(adapter["database"], tmp_path, queue_version=version_of_release_0_7), start)
+    version_of_release_0_6 = {"postgres": 9, "mysql": 7}[adapter["database"]]
+    queue = Queue(Database(adapter["database"], tmp_path, queue_version=version_of_release_0_6), start)
     queue.register()
     queue.add("waiting", f"sql {write('waiting', 'a')}")
 
