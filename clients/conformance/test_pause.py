@@ -32,10 +32,9 @@ def test_no_worker_starts_an_event_until_the_pause_ends(queue: Queue) -> None:
     assert queue.db.effects() == []
     assert attempts(queue) == [(f"after {number}", 0) for number in range(10)] + [("down", 0)]
 
-    # The event that has asked for the pause is now behind the others.
+    queue.db.sql("UPDATE postbox.queue SET payload = '[]' WHERE aggregate_id = 'down'")  # the outage is over
     postbox(queue.db.folder, "resume", queue.consumer)
-    until("the other events are applied", lambda: attempts(queue) == [("down", 0)])
-    assert queue.db.effects() == ["a"] * 10
+    assert (queue.settled(), queue.db.effects()) == ({}, ["a"] * 10)
     assert "handler failed" not in worker.log
 
 
