@@ -103,7 +103,8 @@ def mail(request):
 
 def options_of(declarations):
     [text] = declarations
-    return {key: value for key, value in json.loads(text).items() if key not in ("worker", "process", "timeout_ms")}
+    always_stored = ("worker", "process", "timeout_ms", "order")
+    return {key: value for key, value in json.loads(text).items() if key not in always_stored}
 
 
 @pytest.mark.parametrize(
@@ -211,9 +212,9 @@ def test_an_invalid_declaration_stops_the_worker(mail, caplog):
 
 def test_a_run_until_empty_takes_nothing_from_an_older_queue_and_names_the_migration(mail):
     mail.place_and_pay()
-    mail.sql(f"DROP {'PROCEDURE' if mail.is_mysql else 'FUNCTION'} @declare_worker")
+    mail.sql(f"DROP {'PROCEDURE' if mail.is_mysql else 'FUNCTION'} @join_queue")
 
-    with pytest.raises(NotInstalled, match="hint: run `postbox migrate`.*Upgrading from 0.6.0") as raised:
+    with pytest.raises(NotInstalled, match="hint: run `postbox migrate`.*Upgrading from 0.7.0") as raised:
         mail.work()
 
     assert ("grant EXECUTE" in str(raised.value)) == mail.is_mysql

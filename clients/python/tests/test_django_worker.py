@@ -11,7 +11,7 @@ from django.db import connection, connections, transaction
 
 import postbox.django
 from conftest import DEADLINE_S, counts
-from postbox import Consumer, RetryPolicy
+from postbox import Consumer, PauseConsumer, RetryPolicy
 
 pytestmark = pytest.mark.usefixtures("django_site")
 urlpatterns = []
@@ -69,6 +69,16 @@ def test_a_failed_callback_spares_the_batchs_other_events(work, queue, caplog):
     work(handler, events=3, batch=3)
     assert counts(queue.db) == (2, 0)
     assert [event_id in caplog.text for event_id in ids] == [True, False, False]
+
+
+def test_the_command_prints_the_reason_of_a_pause(work, queue, capsys):
+    def handler(tx, event):
+        insert()
+        raise PauseConsumer(timedelta(hours=1), "the bank is down")
+
+    work(handler, events=2)
+    assert capsys.readouterr().out == "A handler has paused the consumer: the bank is down\n"
+    assert (counts(queue.db), queue.is_dead()) == ((0, 0), None)
 
 
 def test_a_handler_that_marks_a_rollback_fails(work, queue):

@@ -1,6 +1,7 @@
 """Middleware around handlers, and the telemetry that is built on it."""
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import psycopg
@@ -13,7 +14,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind
 
 import postbox.psycopg
-from postbox import AsyncConsumer, Consumer, Event
+from postbox import AsyncConsumer, Consumer, Event, PostboxError, ReceivedEvent
 from postbox.opentelemetry import instrument
 from postbox.testing import handle, handle_async
 
@@ -61,6 +62,34 @@ def test_middleware_cannot_make_a_failed_handler_succeed(url):
 
     with pytest.raises(ZeroDivisionError):
         deliver(url, worker, 0)
+
+
+@pytest.mark.parametrize(("divisor", "error"), [(1, PostboxError), (0, ZeroDivisionError)])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_middleware_cannot_call_the_handler_twice(
+    is_async: bool, divisor: int, error: type[Exception], url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    calls = []
+
+    def retry(tx: object, event: ReceivedEvent, call_next: Callable[[], None]) -> None:
+        with suppress(ZeroDivisionError):
+            call_next()
+        call_next()
+
+    async def retry_async(tx: object, event: ReceivedEvent, call_next: Callable[[], Awaitable[None]]) -> None:
+        with suppress(ZeroDivisionError):
+            await call_next()
+        await call_next()
+
+    worker = new_worker(url, is_async)
+    worker.middleware(retry_async if is_async else retry)
+    worker.middleware(lambda tx, event, call_next: calls.append(event) or call_next())
+
+    with pytest.raises(error) as raised:
+        deliver(url, worker, divisor)
+
+    assert len(calls) == 1
+    assert "called `call_next` twice" in f"{raised.value} {caplog.text}"
 
 
 @pytest.mark.filterwarnings("ignore:.*never awaited")

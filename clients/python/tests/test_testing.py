@@ -4,7 +4,7 @@ import asyncio
 import sqlite3
 import uuid
 from contextlib import ExitStack, closing
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from unittest.mock import AsyncMock, MagicMock, call
 
 import asyncpg
@@ -91,6 +91,25 @@ def test_the_relay_follows_a_chain_through_a_failure_and_delays(commits, driver)
     for expected in [["reminded"], [], ["cancelled"]]:
         relay.advance(HOUR / 2)
         assert types(relay.drain()) == expected
+
+
+def test_the_relays_events_have_the_time_of_the_outbox(driver):
+    tx, schema, begin, _ = driver
+    is_sqlite = isinstance(tx, sqlite3.Connection)
+    outbox = f"{schema}_outbox" if is_sqlite else f"{schema}.outbox"
+    created_at = "1700000000123" if is_sqlite else "'2023-11-14 22:13:20.123'"
+
+    begin()
+    relay = TestRelay(tx, schema=schema)
+    with closing((tx.connection().connection if isinstance(tx, Session) else tx).cursor()) as cursor:
+        if schema == "postbox" and not is_sqlite:
+            cursor.execute("SET LOCAL TimeZone = 'UTC'")
+        cursor.execute(f"""
+            INSERT INTO {outbox} (event_id, aggregate_type, aggregate_id, event_type, created_at)
+            VALUES ('{uuid.uuid4()}', 'order', '1', 'placed', {created_at})""")
+
+    [event] = relay.drain()
+    assert (event.published_at, event.is_backfill) == (datetime(2023, 11, 14, 22, 13, 20, 123_000, UTC), False)
 
 
 @pytest.mark.parametrize("kind", ["psycopg", "asyncpg", "sqlalchemy"])

@@ -94,13 +94,12 @@ class Driver:
         finally:
             context.detach(token)
 
-    async def work(self, request: Json) -> None:
+    async def work(self, request: Json) -> Any:
         worker = self.service.worker(request)
         tenant.set("run")
 
         if request.get("until_empty"):
-            await result_of(worker.run(signals=False, until_empty=True))
-            return
+            return await result_of(worker.run(signals=False, until_empty=True))
 
         if self.adapter.is_async:
             running = self.on_loop(worker.run())
@@ -109,6 +108,7 @@ class Driver:
 
         running.add_done_callback(exit_on_error)
         self.workers[running] = worker
+        return None
 
     def stop(self) -> None:
         for worker in self.workers.values():

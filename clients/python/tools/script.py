@@ -6,9 +6,10 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
-from datetime import timedelta
+from contextvars import ContextVar, copy_context
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 import postbox
@@ -17,6 +18,7 @@ from coroutines import entered, finish, result_of
 
 LATE_S = 0.3
 FILE_CHECK_S = 0.1
+EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 
 tenant: ContextVar[str] = ContextVar("tenant")
 
@@ -30,14 +32,17 @@ class Undo(Exception):
 
 
 class Script:
-    def __init__(self, adapter: Adapter) -> None:
+    def __init__(self, adapter: Adapter, outbox: Any) -> None:
         self.adapter = adapter
+        self.outbox = outbox
         self.tasks: list[asyncio.Task[None]] = []
 
     async def run(self, tx: Any, event: postbox.ReceivedEvent) -> None:
         for line in event.json():
             command, _, sql = line.partition(" ")
-            if command != "first":
+            if command == "describe":
+                await self.describe(tx, event)
+            elif command != "first":
                 await self.obey(tx, command, sql)
             elif event.attempts:
                 return
@@ -80,6 +85,15 @@ class Script:
                     await result_of(sleep(FILE_CHECK_S))
             case "later":
                 raise postbox.TryLater(timedelta(seconds=float(sql)))
+            case "pause":
+                raise postbox.PauseConsumer(timedelta(seconds=float(sql)), "it is down")
+            case "publish":
+                await self.publish(tx, sql)
+            case "elsewhere" if self.adapter.is_async:
+                await self.publish_elsewhere(sql)
+            case "elsewhere":
+                with ThreadPoolExecutor() as threads:  # Django has one connection for each thread
+                    threads.submit(copy_context().run, finish, self.publish_elsewhere(sql)).result()
             case "exit":
                 sys.exit()
             case "tenant":
@@ -94,6 +108,20 @@ class Script:
 
     async def execute(self, tx: Any, sql: str) -> None:
         await result_of(self.adapter.execute(tx, sql))
+
+    async def describe(self, tx: Any, event: postbox.ReceivedEvent) -> None:
+        published_ms = (event.published_at - EPOCH) // timedelta(milliseconds=1)
+        detail = f"{published_ms} {str(event.is_backfill).lower()}"
+        await self.execute(tx, f"INSERT INTO effect (event_id, detail) VALUES ('{event.event_id}', '{detail}')")
+
+    async def publish(self, tx: Any, aggregate_id: str) -> None:
+        seq = await result_of(self.outbox.next_seq(tx, "script", aggregate_id))
+        await result_of(self.outbox.publish(tx, postbox.Event("script", aggregate_id, "forwarded", aggregate_seq=seq)))
+
+    async def publish_elsewhere(self, aggregate_id: str) -> None:
+        with postbox.outside_transaction():
+            async with entered(self.adapter.transaction()) as other:
+                await self.publish(other, aggregate_id)
 
     def nested(self, tx: Any) -> Any:
         if hasattr(tx, "begin_nested"):

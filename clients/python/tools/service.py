@@ -115,6 +115,7 @@ class Service:
         options = {name: request.get(name, 1) for name in ["concurrency", "batch"]}
         options["own_session"] = bool(request.get("own_session"))
         options["rate"] = request.get("rate")
+        options["order"] = request.get("order")
         for name in ["timeout", "statement_timeout", "warn_after", "shutdown_timeout"]:
             if seconds := request.get(f"{name}_s"):
                 options[name] = timedelta(seconds=seconds)
@@ -126,9 +127,9 @@ class Service:
 
         worker.on(OrderPlaced)(self._native(self._on_order))
         worker.on("raw")(self._native(self._on_raw))
-        worker.on("script")(self._native(Script(self.adapter).run))
+        worker.on("script")(self._native(Script(self.adapter, self.outbox).run))
         if request.get("without_transaction"):
-            worker.on("call", without_transaction=True)(self._native(Script(self.adapter).call))
+            worker.on("call", without_transaction=True)(self._native(Script(self.adapter, self.outbox).call))
         for name in ["outer", "inner"] if request.get("middleware") else []:
             worker.middleware(self._native(partial(_logging, name)))
         return worker

@@ -35,6 +35,7 @@ def declaration_json(
     retry: RetryPolicy | None,
     *,
     rate: str | None = None,
+    order: str | None = None,
     topics: Names | None = None,
     worker: str | None = None,
     timeout_ms: int | None = None,
@@ -49,6 +50,7 @@ def declaration_json(
         "backoff_max_ms": _milliseconds(retry.backoff_max),
         "dead_blocks": retry.dead_blocks,
         "rate": rate,
+        "order": order,
     }
     options: dict[str, object] = {key: value for key, value in settings.items() if value is not None}
 

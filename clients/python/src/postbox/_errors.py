@@ -2,6 +2,8 @@
 
 from datetime import timedelta
 
+_DELAY_MAX = timedelta(days=30)
+
 
 class PostboxError(Exception):
     """The base class of postbox's errors. Roll the transaction back.
@@ -54,9 +56,24 @@ class PermanentError(Exception):
 class TryLater(Exception):
     """Raise this in a handler to roll back and get the event again after `delay`, at most 30 days.
 
-    It uses no attempt, so it suits an outage of a service that the handler calls. In a batch, only this event waits.
+    It uses no attempt. Only this event and the later events of its aggregate wait, even in a batch. If no event can
+    succeed, as in an outage of a service that the handler calls, raise `PauseConsumer` instead.
     """
 
     def __init__(self, delay: timedelta, reason: str = "the handler asked to try later") -> None:
         super().__init__(reason)
-        self.delay = min(max(delay, timedelta(0)), timedelta(days=30))
+        self.delay = min(max(delay, timedelta(0)), _DELAY_MAX)
+
+
+class PauseConsumer(Exception):
+    """Raise this in a handler to roll back and pause all workers of the consumer for `delay`, at most 30 days.
+
+        raise postbox.PauseConsumer(timedelta(seconds=30), "the mail server is down")
+
+    The event uses no attempt, and handlers that are already running finish. `postbox status` shows `reason` to
+    operators, and `postbox resume NAME` ends the pause early.
+    """
+
+    def __init__(self, delay: timedelta, reason: str) -> None:
+        super().__init__(reason)
+        self.delay = min(max(delay, timedelta(0)), _DELAY_MAX)

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from operator import attrgetter
 from typing import Any, NamedTuple, Self, TypedDict, Unpack
 from uuid import UUID
@@ -141,6 +141,13 @@ class ReceivedEvent:
     """Where the receiver read the event. Only a worker sets it."""
     attempts: int = 0
     """The number of earlier attempts that failed. Only a worker sets it."""
+    published_at: datetime = field(default_factory=lambda: datetime.now(UTC), compare=False)
+    """When the event was written to the outbox, in UTC. For a broker's message, it is the message's time or arrival.
+
+    Only a worker and the test helpers set it. The default is the present time, so `==` ignores this field.
+    """
+    is_backfill: bool = False
+    """Whether a backfill or a rebuild has queued the event from the outbox's history. Only a worker sets it."""
 
     def json(self) -> Any:
         """Parses the payload, or returns `None` for a tombstone. Raises `InvalidEvent` if it is not JSON."""

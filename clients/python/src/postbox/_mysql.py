@@ -7,6 +7,7 @@ from postbox._arguments import Arguments, with_defaults
 from postbox._errors import InvalidEvent, NotInstalled, SequenceConflict
 from postbox._executor import Executor
 from postbox._removed import SEE_UPGRADING
+from postbox._repeats import is_repeating
 from postbox._sqlstate import lacks_procedure, lacks_table_privilege, procedure_denial, sqlstate
 
 # The width of the outbox's text columns.
@@ -20,6 +21,7 @@ WHERE aggregate_key = {_KEY} AND (published IS NULL OR published < ?)"""
 _DRAW = f"""INSERT INTO @outbox_sequence (aggregate_key, drawn) VALUES ({_KEY}, 1)
 ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1"""
 _DRAWN = f"SELECT drawn FROM @outbox_sequence WHERE aggregate_key = {_KEY} FOR UPDATE"
+_PEEK = f"SELECT greatest(drawn, coalesce(published, 0)) + 1 FROM @outbox_sequence WHERE aggregate_key = {_KEY}"
 _OWNER_HINT = (
     "run postbox setup and GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, "
     "or run postbox repair if its definer was dropped, "
@@ -54,6 +56,10 @@ async def publish(db: Executor, schema: str, events: list[Arguments], payload_by
             if (chars := len(event.get(name, ""))) > _TEXT_CHARS_MAX:
                 raise InvalidEvent(f"{name} has {chars} characters, over the limit of 1000; hint: shorten it")
 
+    event_ids = [event["event_id"] for event in events]
+    if is_repeating(db.driver):
+        return event_ids
+
     # The locks come before the INSERTs, so that each aggregate's ids are allocated in commit order. All libraries lock
     # in the order of the keys' bytes, so two batches cannot deadlock.
     keys = {_key_of(event) for event in events if event.get("ordered", True) or "aggregate_seq" in event}
@@ -64,7 +70,7 @@ async def publish(db: Executor, schema: str, events: list[Arguments], payload_by
         await _use_seq(db, schema, event)
         sql, time = (_INSERT_AFTER, "delay_us") if "delay_us" in event else (_INSERT_AT, "available_us")
         await db.run(schema, "outbox", sql, _encoded(map(event.get, (*_COLUMNS, time))))
-    return [event["event_id"] for event in events]
+    return event_ids
 
 
 def _key_of(event: Arguments) -> bytes:
@@ -114,6 +120,10 @@ async def check_owner(db: Executor, schema: str, consumer: str | None) -> None:
 
 async def next_seq(db: Executor, schema: str, aggregate: tuple[str, str]) -> Any:
     key = "\0".join(aggregate).encode()
+    if is_repeating(db.driver):
+        rows, _ = await db.run(schema, "outbox", _PEEK, [key])
+        return rows[0][0] if rows else 1
+
     await _lock(db, schema, _DRAW, key)
     rows, _ = await db.run(schema, "outbox", _DRAWN, [key])
     return rows[0][0]

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any
 
 from postbox._errors import PostboxError
@@ -17,17 +17,19 @@ from postbox._worker.lease import EVENT_COLUMNS, event_of
 # More events than this in one call probably publish each other without end.
 _EVENTS_MAX = 10_000
 
-# An outbox row as `EVENT_COLUMNS`.
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+
+# An outbox row as `EVENT_COLUMNS`, followed by its `created_at` in microseconds since the Unix epoch.
 COLUMNS = {
     "postgres": """event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
   content_type,
   (SELECT coalesce(json_object_agg(key, value), '{}')::text FROM jsonb_each_text(headers) WHERE value IS NOT NULL),
-  coalesce(payload_binary, convert_to(payload::text, 'UTF8')), '', 0""",
+  coalesce(payload_binary, convert_to(payload::text, 'UTF8')), '', 0, extract(epoch FROM created_at) * 1000000""",
     "mysql": """lower(event_id), CAST(event_type AS BINARY), CAST(aggregate_type AS BINARY),
   CAST(aggregate_id AS BINARY), aggregate_seq, schema_version, content_type, CAST(headers AS BINARY),
-  coalesce(payload_binary, CAST(payload AS BINARY)), '', 0""",
+  coalesce(payload_binary, CAST(payload AS BINARY)), '', 0, timestampdiff(MICROSECOND, '1970-01-01', created_at)""",
     "sqlite": """lower(event_id), event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
-  content_type, headers, coalesce(payload_binary, CAST(payload AS BLOB)), '', 0""",
+  content_type, headers, coalesce(payload_binary, CAST(payload AS BLOB)), '', 0, created_at * 1000""",
 }
 # The database's time and the event's, in microseconds since the Unix epoch.
 _TIMES = {
@@ -40,6 +42,13 @@ _READ = """SELECT id, {times}, {columns}
 FROM @outbox
 WHERE id > ?
 ORDER BY id"""
+
+
+def event_in_outbox(row: Sequence[Any]) -> ReceivedEvent:
+    """Reads a row of `COLUMNS`."""
+    *columns, created_us = row
+    published_at = _EPOCH + timedelta(microseconds=int(created_us))
+    return event_of(dict(zip(EVENT_COLUMNS, columns, strict=True)), published_at)
 
 
 @dataclass(frozen=True)
@@ -101,7 +110,7 @@ class Relay:
 
         events = {}
         for row_id, _now_us, available_us, *columns in rows:
-            event = event_of(dict(zip(EVENT_COLUMNS, columns, strict=True)))
+            event = event_in_outbox(columns)
             events[row_id] = event
 
             now_us = int(rows[0][1])  # SQLite's clock moves between rows

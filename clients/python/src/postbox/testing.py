@@ -2,19 +2,19 @@
 
 import sys
 from collections.abc import Coroutine
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, Self
 
 from postbox._arguments import arguments_of, with_defaults
 from postbox._dialects import require_postgres
 from postbox._event import Event, ReceivedEvent, TypedEvent
 from postbox._executor import Executor, run_blocking
-from postbox._test_relay import COLUMNS, Relay
+from postbox._test_relay import COLUMNS, Relay, event_in_outbox
 from postbox._test_transaction import run_handler
 from postbox._transaction import AsyncTransaction, Pending, Transaction, attach, call_async
 from postbox._worker.carrier import unwrapped
 from postbox._worker.consumer import AnyConsumer, AsyncConsumer, Consumer
-from postbox._worker.lease import EVENT_COLUMNS, event_of
+from postbox._worker.lease import event_of
 
 __all__ = ["AsyncTestRelay", "TestRelay", "handle", "handle_async", "published", "published_async"]
 
@@ -118,7 +118,7 @@ async def _handle(consumer: AnyConsumer, tx: Any, event: Event | TypedEvent | Re
 async def _published(db: Executor, schema: str) -> list[ReceivedEvent]:
     require_postgres(db.dialect, "this test helper")
     rows, _ = await db.run(schema, "outbox", _PUBLISHED)
-    return [event_of(dict(zip(EVENT_COLUMNS, row, strict=True))) for row in rows]
+    return [event_in_outbox(row) for row in rows]
 
 
 def _received(event: Event | TypedEvent | ReceivedEvent) -> ReceivedEvent:
@@ -126,4 +126,4 @@ def _received(event: Event | TypedEvent | ReceivedEvent) -> ReceivedEvent:
         return event
     row = with_defaults(arguments_of(event), sys.maxsize)
     payload = row["payload"].encode() if "payload" in row else row.get("payload_binary")
-    return event_of({**row, "payload": payload, "topic": "", "attempts": 0})
+    return event_of({**row, "payload": payload, "topic": "", "attempts": 0}, datetime.now(UTC))

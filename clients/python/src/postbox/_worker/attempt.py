@@ -3,11 +3,12 @@
 import asyncio
 import os
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from dataclasses import replace
 from datetime import timedelta
+from itertools import groupby
 from time import monotonic
 from typing import Any
 
@@ -17,10 +18,11 @@ from postbox._database import Link
 from postbox._errors import TryLater
 from postbox._event import ReceivedEvent
 from postbox._inspection import printable
+from postbox._repeats import repeating
 from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, sqlstate
 from postbox._stepping import in_context
 from postbox._worker.carrier import unwrapped
-from postbox._worker.failure import Failure, Verdict, failure_of, is_fatal
+from postbox._worker.failure import Failure, Verdict, failure_of, is_fatal, is_pause
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
 from postbox._worker.run import Run, Running, log
@@ -38,6 +40,7 @@ class Attempt:
     def __init__(self, run: Run, lease: Lease) -> None:
         self._run = run
         self._lease = lease
+        self._started_at = monotonic()
         self._event = lease.events[0]
         self._has_transaction = run.handlers.needs_transaction(self._event)
         self.has_committed = False
@@ -45,27 +48,37 @@ class Attempt:
         # Whether the handler was cancelled during a statement outside its transaction, where no probe is possible.
         self._was_outside = False
         self._has_logged = False
+        self._has_asked_for_pause = False
         self._callbacks: list[tuple[ReceivedEvent, Context, Callable[[], None]]] = []
 
     async def apply(self) -> None:
         """A lease that is neither applied nor ended here returns to the queue with the dispatcher's next call."""
-        run = self._run
-        with run.lines.slot(self._has_transaction) as line:
-            if not self._has_transaction:
-                return await self._apply_without_transaction(line)
+        try:
+            with self._run.lines.slot(self._has_transaction) as line:
+                await (self._apply_in_turn(line) if self._has_transaction else self._apply_without_transaction(line))
+        finally:
+            if self._has_asked_for_pause:
+                self._run.pause.record(monotonic())
 
-            async with run.lines.turn(run.stopping) as has_turn:
-                if has_turn and (failure := await self._apply_in_transaction(line)):
-                    await self._record(line, failure)
-                else:
-                    self.has_committed = has_turn
+    async def _apply_in_turn(self, line: Line) -> None:
+        run = self._run
+        async with run.lines.turn(run.stopping) as has_turn:
+            if not has_turn or run.pause.covers(self._started_at):
+                return
+
+            if failure := await self._apply_in_transaction(line):
+                await self._record(line, failure)
+            else:
+                self.has_committed = True
 
     async def _apply_without_transaction(self, line: Line) -> None:
         run = self._run
-        if monotonic() >= run.safe_until:
+        if self._lease.is_repeat(self._event):
+            return run.held.done.append(self._lease.id)
+        if monotonic() >= run.safe_until or run.pause.covers(self._started_at):
             return
 
-        error = await self._watch(line, self._handle_without_transaction(), checks_lease=True)
+        error = await self._run_handlers(line, self._handle_without_transaction())
         if error is None:
             run.held.done.append(self._lease.id)
         else:
@@ -82,7 +95,7 @@ class Attempt:
                 tx = await line.call(self._run.queue.begin(line.link, self._lease))
                 has_begun = True
 
-                error = await self._watch(line, self._handle(line.link, tx), checks_lease=True)
+                error = await self._run_handlers(line, self._handle(line.link, tx))
                 return await (self._commit(line) if error is None else self._roll_back(line, error))
         except Exception as unexpected:
             return failure_of(unexpected) if has_begun else self._not_begun(unexpected)
@@ -98,19 +111,34 @@ class Attempt:
         try:
             async with self._run.database._scope.in_transaction(lambda: tx):
                 with link.around_handler(), watching(tx, link.driver, link.guard):
-                    for event in self._lease.events:
-                        link.guard.check()  # a cancelled batch starts no further handler
-                        self._event = event
-                        context = copy_context()  # what a handler sets must not reach the next event
-                        await in_context(context, self._run.handlers.handle(tx, event))
-
-                        if callbacks := link.take_callbacks():
-                            self._callbacks.append((event, context, callbacks))
-
-                    await in_context(context, link.flush())  # an ORM's hooks may read what the handler has set
+                    for is_repeat, events in groupby(self._lease.events, self._lease.is_repeat):
+                        with repeating(tx, link.driver, link.guard) if is_repeat else nullcontext():
+                            await self._handle_and_flush(link, tx, events)
             link.guard.raise_refusal()
         finally:
             link.revoke()
+
+    async def _handle_and_flush(self, link: Link[Any], tx: Any, events: Iterable[ReceivedEvent]) -> None:
+        """An ORM's flush hooks may publish, so repeats and first deliveries never share a flush."""
+        for event in events:
+            link.guard.check()  # a cancelled batch starts no further handler
+            self._event = event
+            context = copy_context()  # what a handler sets must not reach the next event
+            await in_context(context, self._run.handlers.handle(tx, event))
+
+            if callbacks := link.take_callbacks():
+                self._callbacks.append((event, context, callbacks))
+
+        await in_context(context, link.flush())  # an ORM's hooks may read what the handler has set
+
+    async def _run_handlers(self, line: Line, step: Step[None]) -> BaseException | None:
+        """After a request for a pause, no further lease starts, although the database does not know of it yet."""
+        error = await self._watch(line, step, checks_lease=True)
+        if error is not None and is_pause(error):
+            self._has_asked_for_pause = True
+            self._run.pause.request()
+            self._run.woken.set()
+        return error
 
     async def _watch(self, line: Line, step: Step[None], checks_lease: bool) -> BaseException | None:
         """Runs the application's code. Returns its error, or the reason why it was cancelled."""

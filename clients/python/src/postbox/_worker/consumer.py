@@ -42,6 +42,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         *,
         retry: RetryPolicy | None = None,
         rate: str | None = None,
+        order: Literal["arrival", "none"] | None = None,
         schema: str | None = None,
         concurrency: int | None = None,
         batch: int = 1,
@@ -63,6 +64,9 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         `rate` is the most events per second, minute or hour that all workers of the consumer start together, such as
         "14/s", "3000/m" or "500/h". A retry counts like any other call. The database validates the value when a run
         starts.
+
+        By default, the events of an aggregate are applied in order. With `order="none"`, they run side by side, and an
+        event that fails holds back no other. That suits work such as sending mail.
 
         A type stays listed until `postbox consumers remove NAME --type TYPE` removes it. While no worker has a handler
         for a listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
@@ -90,6 +94,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
             consumer=consumer,
             retry=retry,
             rate=rate,
+            order=order,
             schema="postbox" if schema is None else schema,
             is_schema_set=schema is not None,
             name=name,
@@ -135,11 +140,14 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
 
         For a typed event, the handler takes `(tx, payload, event)`. For the name of an event type, it takes
         `(tx, event)`. Its writes in `tx` commit with the record that the event is applied. An exception rolls them
-        back and uses an attempt, unless it is `TryLater`, a serialization failure or a deadlock. `PermanentError`
-        makes the event dead at once. `tx` works only until the handler ends.
+        back and uses an attempt, unless it is `TryLater`, `PauseConsumer`, a serialization failure or a deadlock.
+        `PermanentError` makes the event dead at once. `tx` works only until the handler ends.
 
         With `without_transaction`, the handler gets no `tx`, and runs without a connection and without middleware. It
         can run again after it has succeeded, so give `event.event_id` to the other service as an idempotency key.
+
+        When `postbox consumers rebuild` repeats an event, `publish` in `tx` stores nothing, and a handler without a
+        transaction is not called.
         """
         if without_transaction and self._settings.batch > 1:
             raise ValueError("a handler without a transaction cannot run in a batch; hint: remove the option `batch`")
@@ -177,6 +185,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         """A decorator for a function that wraps each handler call, inside its transaction. The first is the outermost.
 
         The function takes `(tx, event, call_next)`. It may raise another error than the handler's, but not suppress it.
+        A second call of `call_next` raises an error, and does not run the handler again.
         """
         self._handlers.add_middleware(middleware)
         return middleware
@@ -190,7 +199,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         for run in list(self._runs):
             run.stop()
 
-    async def _run(self, until_empty: bool) -> None:
+    async def _run(self, until_empty: bool) -> str | None:
         run = Run(self._database, self._settings, self._handlers)
         self._runs.append(run)
         if self._is_stopping:
@@ -203,6 +212,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
 
         if run.failure is not None:
             raise run.failure
+        return run.pause_reason
 
 
 class Consumer[Tx](_Consumer[Tx, Database[Tx], None]):
@@ -220,7 +230,13 @@ class Consumer[Tx](_Consumer[Tx, Database[Tx], None]):
     a handler's write beside the transaction, a handler's own commit, and a request for another isolation level.
     """
 
-    def run(self, *, signals: bool = True, until_empty: bool = False) -> None:
+    @overload
+    def run(self, *, signals: bool = True, until_empty: Literal[False] = False) -> None: ...
+
+    @overload
+    def run(self, *, signals: bool = True, until_empty: bool) -> str | None: ...
+
+    def run(self, *, signals: bool = True, until_empty: bool = False) -> str | None:
         """Applies events until `stop` is called, or the process gets SIGTERM or SIGINT.
 
         While a consumer runs in the main thread, these signals stop all consumers, and the program's own signal
@@ -229,47 +245,55 @@ class Consumer[Tx](_Consumer[Tx, Database[Tx], None]):
         It waits out a database outage, and waits for the migration if the queue is missing or older than the library.
         It raises an error if a privilege is missing, or if its declaration is invalid.
 
-        With `until_empty`, it also returns once no event is due. It then raises `NotInstalled` instead of waiting for
-        a migration, and gives up after an outage of `statement_timeout`.
+        With `until_empty`, it also returns once the relay has delivered the events that were committed before the call,
+        and no event is due. The result is the reason if a handler has paused the consumer, and otherwise `None`. The
+        call raises `PostboxError` if those events cannot arrive, for example because no relay runs. It raises
+        `NotInstalled` instead of waiting for a migration, and gives up after an outage of `statement_timeout`.
         """
         stopping = stopping_on_signals(self.stop, is_async=False) if signals else nullcontext()
 
         # The caller's thread may have an event loop already. Only that thread may keep the process alive.
-        ended: Future[None] = Future()
+        ended: Future[str | None] = Future()
         arguments = (self._run_loop, until_empty, ended)
         thread = threading.Thread(target=copy_context().run, args=arguments, name="postbox", daemon=True)
 
         with stopping:
             thread.start()
             try:
-                ended.result()
+                return ended.result()
             except BaseException:
                 self.stop()
                 raise
             finally:
                 thread.join()
 
-    def _run_loop(self, until_empty: bool, ended: Future[None]) -> None:
+    def _run_loop(self, until_empty: bool, ended: Future[str | None]) -> None:
         try:
             # Windows' default loop cannot watch a socket.
             with private_event_loop(), asyncio.Runner(loop_factory=asyncio.SelectorEventLoop) as runner:
-                runner.run(self._run(until_empty))
+                pause_reason = runner.run(self._run(until_empty))
         except BaseException as error:
             ended.set_exception(error)
         else:
-            ended.set_result(None)
+            ended.set_result(pause_reason)
 
 
 class AsyncConsumer[Tx](_Consumer[Tx, AsyncDatabase[Tx], Awaitable[None]]):
     """`Consumer` for async drivers and handlers. Its transactions run as tasks, so a handler must not block."""
 
-    async def run(self, *, signals: bool = True, until_empty: bool = False) -> None:
+    @overload
+    async def run(self, *, signals: bool = True, until_empty: Literal[False] = False) -> None: ...
+
+    @overload
+    async def run(self, *, signals: bool = True, until_empty: bool) -> str | None: ...
+
+    async def run(self, *, signals: bool = True, until_empty: bool = False) -> str | None:
         """See `Consumer.run`. Cancelling it also lets the running handlers finish. Cancelling it again aborts them.
 
         If the program's main task is not waiting for the consumers, a signal has its usual effect after they stop.
         """
         with stopping_on_signals(self.stop, is_async=True) if signals else nullcontext():
-            await self._run(until_empty)
+            return await self._run(until_empty)
 
 
 AnyConsumer = Consumer[Any] | AsyncConsumer[Any]

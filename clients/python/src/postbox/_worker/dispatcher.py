@@ -1,20 +1,21 @@
 """Takes leases for all of a worker's slots, starts their attempts, and sends the heartbeats."""
 
 import asyncio
+import logging
 from collections import deque
 from contextlib import nullcontext, suppress
 from datetime import timedelta
 from math import inf
 from time import monotonic
 
-from postbox._errors import TryLater
+from postbox._errors import PostboxError, TryLater
 from postbox._sqlstate import sqlstate
 from postbox._worker.attempt import Attempt
 from postbox._worker.failure import is_fatal
 from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
 from postbox._worker.listener import Listener
-from postbox._worker.queue import Request
+from postbox._worker.queue import Reply, Request
 from postbox._worker.run import Run, log
 from postbox._worker.settings import OUTAGE_PAUSE_MAX_S, PAUSE_MIN_S
 
@@ -48,6 +49,8 @@ class Dispatcher:
         self._direct_pids: deque[int] = deque(maxlen=_DIRECT_PIDS_MAX)
         # Whether leases have left `held`, and the database does not know that yet.
         self._has_dropped = False
+        # When the last call that brought leases began.
+        self._taken_at = -inf
         # The wait that the last reply has named, or 0. While the worker listens, a commit does not end that wait.
         self._quiet_s = 0.0
         self._is_quiet = False
@@ -157,8 +160,14 @@ class Dispatcher:
 
     def _wanted(self) -> int:
         run = self._run
-        self._has_dropped |= run.held.drop_waiting(inf if run.is_stopping else monotonic())
-        return 0 if self._has_dropped or run.is_stopping else run.held.wanted(monotonic())
+        self._has_dropped |= run.held.drop_waiting(monotonic() if self._may_start() else inf)
+
+        wants_none = self._has_dropped or run.is_stopping or run.pause.is_unrecorded
+        return 0 if wants_none else run.held.wanted(monotonic())
+
+    def _may_start(self) -> bool:
+        """Whether the waiting leases may start. If not, the next call returns them."""
+        return not self._run.is_stopping and not self._run.pause.covers(self._taken_at)
 
     async def _dispatch(self, line: Line) -> None:
         run = self._run
@@ -186,20 +195,36 @@ class Dispatcher:
             lost = "transaction" if running.has_transaction else "lease"
             running.cancel(ConnectionError(f"the handler has lost its {lost}"))
 
+        if reply.paused is not None:
+            run.pause.see(monotonic())
         if reply.leases:
             self._pause_s = PAUSE_MIN_S
+            self._taken_at = began_at
             run.held.add(reply.leases, monotonic())
             self._fill_slots()
-        if reply.is_drained:
-            run.stop()
+
+        if not self._may_start() and run.held.drop_waiting(inf):
+            self._has_dropped = True
+            run.woken.set()
+        if reply.is_drained and not run.is_stopping:
+            self._end_run(reply)
+
+    def _end_run(self, reply: Reply) -> None:
+        run = self._run
+        if reply.obstacle is not None:
+            return run.fail(PostboxError(reply.obstacle))
+
+        run.pause_reason = reply.paused
+        run.stop()
 
     def _log_new_warnings(self, warnings: list[dict[str, str]]) -> None:
-        texts = {(warning["code"], warning["subject"]): warning["text"] for warning in warnings}
-        for (code, subject), text in texts.items():
-            if (code, subject) not in self._warned:
-                log.warning("%s [%s]", text, code)
+        listed = {(warning["code"], warning["subject"]): warning for warning in warnings}
+        for key, warning in listed.items():
+            if key not in self._warned:
+                level = logging.ERROR if warning.get("level") == "error" else logging.WARNING
+                log.log(level, "%s [%s]", warning["text"], warning["code"])
 
-        self._warned = set(texts)
+        self._warned = set(listed)
 
     def _request(self, now: float) -> Request:
         run = self._run
@@ -238,7 +263,7 @@ class Dispatcher:
 
     def _fill_slots(self) -> None:
         run = self._run
-        while not run.is_stopping and (lease := run.held.start_next(monotonic())):
+        while self._may_start() and (lease := run.held.start_next(monotonic())):
             attempt = asyncio.create_task(self._apply(lease))
             run.attempts.add(attempt)
             attempt.add_done_callback(run.attempts.discard)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Literal
 
-from postbox._errors import PermanentError, PostboxError, TryLater
+from postbox._errors import PauseConsumer, PermanentError, PostboxError, TryLater
 from postbox._inspection import attribute, describe, is_a, message_of, traceback_of
 from postbox._sqlstate import causes, mysql_number, sqlstate
 
@@ -35,7 +35,7 @@ class Unhandled(LookupError):
     """No handler takes the event's type and version."""
 
 
-Kind = Literal["not_begun", "ended", "later", "stale", "permanent", "unhandled", "error", "external"]
+Kind = Literal["not_begun", "ended", "pause", "later", "stale", "permanent", "unhandled", "error", "external"]
 
 
 @dataclass(frozen=True)
@@ -57,10 +57,10 @@ class Verdict:
 
 def reason_of(error: BaseException) -> str:
     """The text that the queue stores: the message, shortened to leave room for the frames."""
-    is_later = _delay_of(error) is not None
-    text = message_of(error) if is_later or is_a(error, Unhandled) else describe(error)
+    has_delay = _delay_of(error) is not None
+    text = message_of(error) if has_delay or is_a(error, Unhandled) else describe(error)
 
-    frames = "" if is_later else _storable(_frames_of(error))
+    frames = "" if has_delay else _storable(_frames_of(error))
     return _storable(text)[: _REASON_CHARS_MAX - len(frames)] + frames
 
 
@@ -95,13 +95,19 @@ def failure_of(error: BaseException, kind: Kind | None = None, has_transaction: 
     )
 
 
+def is_pause(error: BaseException) -> bool:
+    return is_a(error, PauseConsumer) and _delay_of(error) is not None
+
+
 def _delay_of(error: BaseException) -> timedelta | None:
-    """A subclass of `TryLater` that has set no delay is an ordinary failure. It would otherwise repeat for ever."""
-    delay = attribute(error, "delay") if is_a(error, TryLater) else None
+    """An error of a subclass that has set no delay is an ordinary failure. It would otherwise repeat for ever."""
+    delay = attribute(error, "delay") if is_a(error, TryLater) or is_a(error, PauseConsumer) else None
     return delay if isinstance(delay, timedelta) else None
 
 
 def _kind_of(error: BaseException, has_transaction: bool) -> Kind:
+    if is_pause(error):
+        return "pause"
     if _delay_of(error) is not None:
         return "later"
     if has_transaction and _is_stale(error):

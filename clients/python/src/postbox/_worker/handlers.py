@@ -7,8 +7,10 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
+from postbox._call_site import warn_once
 from postbox._context import continuing
 from postbox._declaration import Names
+from postbox._errors import PostboxError
 from postbox._event import ReceivedEvent, TypedEvent
 from postbox._executor import run_blocking
 from postbox._worker.carrier import Carrier, needs_carrier
@@ -17,6 +19,11 @@ from postbox._worker.failure import Unhandled
 # An event type and a schema version, or `None` for the fallback.
 Key = tuple[str, int] | None
 _Call = Callable[[], Coroutine[Any, Any, None]]
+
+_CALLED_TWICE = (
+    "a middleware called `call_next` twice, which would repeat the handler's writes; hint: let the error of the first "
+    "call pass, and the consumer retries the event"
+)
 
 
 @dataclass(frozen=True)
@@ -96,28 +103,35 @@ class Handlers:
         )
 
     async def _around(self, middleware: Callable[..., Any], inner: _Call) -> None:
-        """Middleware may skip the handler or replace its error. It cannot make a failed handler succeed."""
+        """Middleware may skip the handler or replace its error. It cannot repeat it, or hide its failure."""
         failures: list[BaseException] = []
-        unfinished = 0
+        has_started = False
+        has_succeeded = False
 
         async def observed() -> None:
-            nonlocal unfinished
+            nonlocal has_succeeded
             try:
                 await inner()
             except BaseException as error:
                 failures.append(error)
                 raise
-            unfinished -= 1
+            has_succeeded = True
 
         def call_next() -> Any:
-            nonlocal unfinished
-            unfinished += 1
+            nonlocal has_started
+            if failures:  # the first call's error decides the event's outcome
+                warn_once(_CALLED_TWICE)
+                raise failures[0]
+            if has_started:
+                raise PostboxError(_CALLED_TWICE)
+
+            has_started = True
             return observed() if self._is_async else run_blocking(observed())
 
         await self._completed(middleware(call_next))
         if failures:
             raise failures[0]
-        if unfinished:
+        if has_started and not has_succeeded:
             raise TypeError("the middleware returned before the handler; hint: write `await call_next()`")
 
     async def _completed(self, result: object) -> None:

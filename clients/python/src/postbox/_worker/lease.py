@@ -3,6 +3,7 @@
 import json
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from itertools import groupby
 from typing import Any
 
@@ -28,9 +29,14 @@ EVENT_COLUMNS = (
 class Lease:
     id: str
     events: list[ReceivedEvent]
+    repeat_ids: frozenset[str]
+
+    def is_repeat(self, event: ReceivedEvent) -> bool:
+        """Whether a rebuild delivers the event again. On MySQL, a lease can mix repeats and first deliveries."""
+        return event.event_id in self.repeat_ids
 
 
-def event_of(row: Mapping[str, Any]) -> ReceivedEvent:
+def event_of(row: Mapping[str, Any], published_at: datetime) -> ReceivedEvent:
     fields: dict[str, Any] = {name: _decoded(row.get(name)) for name in EVENT_COLUMNS if name != "payload"}
     fields["payload"] = row.get("payload")
     fields["headers"] = json.loads(row["headers"])
@@ -39,16 +45,32 @@ def event_of(row: Mapping[str, Any]) -> ReceivedEvent:
         fields["aggregate_seq"] = int(seq)
     if (payload := fields["payload"]) is not None:
         fields["payload"] = bytes.fromhex(payload) if isinstance(payload, str) else bytes(payload)
-    return ReceivedEvent(**fields)
+    return ReceivedEvent(**fields, published_at=published_at, is_backfill=bool(row.get("is_backfill")))
 
 
 def named(rows: Iterable[Sequence[Any]]) -> list[dict[str, Any]]:
-    return [dict(zip(("lease", *EVENT_COLUMNS), row, strict=False)) for row in rows]
+    """Gives MySQL's event rows the keys of PostgreSQL's events. Their last column is a JSON object with more keys."""
+    return [dict(zip(("lease", *EVENT_COLUMNS), row, strict=False)) | json.loads(row[-1]) for row in rows]
 
 
 def leases_of(rows: Iterable[Mapping[str, Any]]) -> list[Lease]:
     groups = groupby(rows, lambda row: _decoded(row["lease"]))
-    return [Lease(lease_id, list(map(event_of, events))) for lease_id, events in groups if lease_id]
+    return [_lease_of(lease_id, list(group)) for lease_id, group in groups]
+
+
+def _lease_of(lease_id: str, rows: list[Mapping[str, Any]]) -> Lease:
+    events = [event_of(row, _time_of(row["published_at"])) for row in rows]
+    repeat_ids = frozenset(_decoded(row["event_id"]) for row in rows if row["is_repeat"])
+    return Lease(lease_id, events, repeat_ids)
+
+
+def _time_of(text: str) -> datetime:
+    """A writer can set a time outside Python's years 1 to 9999, which must not stop the worker."""
+    try:
+        return datetime.fromisoformat(text).astimezone(UTC)
+    except ValueError, OverflowError:
+        is_early = text.startswith(("0", "-")) or text.endswith("BC")
+        return (datetime.min if is_early else datetime.max).replace(tzinfo=UTC)
 
 
 def _decoded(value: Any) -> Any:

@@ -14,7 +14,6 @@ from postbox._declaration import Names, declaration_json
 from postbox._errors import NotInstalled
 from postbox._executor import Rows
 from postbox._mysql import OwnerUnknown, check_owner
-from postbox._removed import SEE_UPGRADING
 from postbox._sqlstate import lacks_routine, sqlstate
 from postbox._wire import Wire
 from postbox._worker.failure import Failure, Verdict
@@ -25,7 +24,7 @@ _RESTORE_ROLE = """SELECT set_config('role', current_setting('postbox.role'), fa
 WHERE current_setting('postbox.role', true) NOT IN ('', current_setting('role'))"""
 _BEGIN = {"postgres": ["SELECT @begin_lease(?)", "SAVEPOINT postbox_handler"], "mysql": ["CALL @begin_lease(?)"]}
 _FINISH = {"postgres": [_RESTORE_ROLE, "SELECT @finish_lease(?)"], "mysql": ["CALL @finish_lease(?)"]}
-_DECLARE = {"postgres": "SELECT @declare_worker(?, ?)::text", "mysql": "CALL @declare_worker(?, ?)"}
+_DECLARE = {"postgres": "SELECT @join_queue(?, ?)::text", "mysql": "CALL @join_queue(?, ?)"}
 _BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = '5s'"]
 
 
@@ -45,6 +44,10 @@ class Reply:
     leases: list[Lease]
     lost: Sequence[str]
     is_drained: bool
+    paused: str | None
+    """The reason, while a handler's pause lasts."""
+    obstacle: str | None
+    """Why a run until empty cannot apply the events that were committed before it began."""
     lease_s: float
     wait_s: float
     """For how long a worker that listens need not call, unless it is notified or a lease ends without a commit."""
@@ -53,8 +56,8 @@ class Reply:
 
 
 def _outdated(wire: Wire, cause: Exception) -> NotInstalled:
-    grant = " or grant EXECUTE on `declare_worker`" if wire.dialect == "mysql" else ""
-    hint = f"hint: run `postbox migrate`{grant}, and {SEE_UPGRADING}"
+    grant = " or grant EXECUTE on `join_queue`" if wire.dialect == "mysql" else ""
+    hint = f'hint: run `postbox migrate`{grant}, and see "Upgrading from 0.7.0" in the changelog'
 
     error = NotInstalled(f"the queue is missing or older than this library; {hint}", sqlstate(cause))
     error.__cause__ = cause.__cause__ or cause
@@ -76,6 +79,7 @@ class Queue:
             event_types,
             self._settings.retry,
             rate=self._settings.rate,
+            order=self._settings.order,
             worker=self._worker,
             timeout_ms=self._settings.timeout_ms,
         )
@@ -125,12 +129,14 @@ class Queue:
         async with self._unconverted(wire):
             rows = await self._call(wire, "CALL @dispatch_leases(?, ?, ?, ?, ?, ?, ?, ?)", *values)
 
-        events = json.loads(rows[0][0]) if wire.dialect == "postgres" else named(rows)
+        events = json.loads(rows[0][0]) if wire.dialect == "postgres" else named(rows[1:])
         status = json.loads(rows[0][-1])
         return Reply(
             leases=leases_of(events),
             lost=status["lost"],
             is_drained=status["is_drained"],
+            paused=status.get("paused"),
+            obstacle=status.get("obstacle"),
             lease_s=status["lease_ms"] / 1000,
             wait_s=status.get("wait_ms", 0) / 1000,
             warnings=status.get("warnings"),

@@ -15,6 +15,7 @@ from postbox._worker.failure_log import FailureLog
 from postbox._worker.handlers import Handlers
 from postbox._worker.held import Held
 from postbox._worker.lines import Lines
+from postbox._worker.pause import Pause
 from postbox._worker.queue import Queue
 from postbox._worker.settings import Settings
 
@@ -43,6 +44,7 @@ class Run:
         self.queue = Queue(settings)
         self.lines = Lines(database, settings, handlers.has_any_with_transaction)
         self.held = Held(settings.concurrency)
+        self.pause = Pause()
         self.failure_log = FailureLog(settings.consumer)
         self.attempts: set[asyncio.Task[None]] = set()
         self.running: dict[str, Running] = {}
@@ -54,6 +56,8 @@ class Run:
         # Resolves when the shutdown's deadline has passed.
         self.cancelling: asyncio.Future[None] = self._loop.create_future()
         self.failure: BaseException | None = None
+        # The reason of the handler's pause that has ended a run until empty.
+        self.pause_reason: str | None = None
 
     def wake(self) -> None:
         """Ends the dispatcher's wait. Safe in any thread."""

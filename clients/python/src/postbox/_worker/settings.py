@@ -19,6 +19,7 @@ class Settings:
     consumer: str
     retry: RetryPolicy | None
     rate: str | None
+    order: str | None
     schema: str
     is_schema_set: bool
     name: str | None

@@ -19,9 +19,12 @@ class Command(BaseCommand):
         consumer = _imported(options["consumer"])
 
         try:
-            consumer.run(until_empty=options["until_empty"])
+            pause_reason = consumer.run(until_empty=options["until_empty"])
         except PostboxError as error:
             raise CommandError(str(error)) from error
+
+        if pause_reason is not None:
+            self.stdout.write(f"A handler has paused the consumer: {pause_reason}")
 
 
 def _imported(path: str) -> Consumer[Any]:
