@@ -97,11 +97,16 @@ func (c *Client[Tx]) onPostgres(feature string) (*postgres, error) {
 	return pg, nil
 }
 
+// outboxWriter holds the statements that publish.
+type outboxWriter interface {
+	publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error
+	nextSeq(ctx context.Context, q adapter.Querier, of aggregate) (int64, error)
+}
+
 // dialect holds the statements that every database has. Its methods return the driver's errors.
 type dialect interface {
 	outboxDialect
-	publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error
-	nextSeq(ctx context.Context, q adapter.Querier, of aggregate) (int64, error)
+	outboxWriter
 	accept(ctx context.Context, q adapter.Querier, consumer, eventID string) (bool, error)
 	acceptInOrder(ctx context.Context, q adapter.Querier, at position, eventID string) (string, error)
 	acceptNewer(ctx context.Context, q adapter.Querier, at position) (bool, error)

@@ -50,6 +50,9 @@ type ConsumerConfig struct {
 	// "14/s", "3000/m" or "500/h". A retry counts like any other call. The database validates the value when a run
 	// starts.
 	Rate string
+	// Order is [OrderArrival] by default. The worker that has started last decides for all workers of the consumer,
+	// unless a configuration file or a migration has set the order.
+	Order Order
 }
 
 // Consumer applies the events that it has handlers for: each once, and in order per aggregate. It ignores all other
@@ -166,14 +169,18 @@ func (c *Consumer[Tx]) SetShutdownTimeout(timeout time.Duration) {
 //
 // Run waits out a database outage. If the queue is missing or older than the library, Run logs that, and waits for
 // `postbox migrate`. It returns an error if a privilege is missing, or if the consumer's name, an event type, the
-// retry policy or the rate is invalid (PB012).
+// retry policy, the rate or the order is invalid (PB012).
 func (c *Consumer[Tx]) Run(ctx context.Context) error {
 	return signals.Run(ctx, func(ctx context.Context) error { return c.runUntil(ctx, untilStopped) })
 }
 
 // RunUntilEmpty is [Consumer.Run] for tests and cron jobs. It also returns once no event is due, so dead events and
-// those that wait for a retry stay in the queue. It returns an error after an outage as long as the statement timeout,
-// and [ErrNotInstalled] if the queue is missing or older than the library.
+// those that wait for a retry stay in the queue. It first waits until the relay has delivered the events that were
+// committed before the call.
+//
+// RunUntilEmpty returns a [*PausedError] if a handler has paused the consumer, and an [*ObstacleError] if those events
+// cannot reach it, as when no relay runs. It returns [ErrNotInstalled] if the queue is missing or older than the
+// library, and the driver's error after an outage as long as the statement timeout.
 //
 // RunUntilEmpty never catches a signal, because its caller would take the return for an empty queue, and go on.
 func (c *Consumer[Tx]) RunUntilEmpty(ctx context.Context) error { return c.runUntil(ctx, untilEmpty) }

@@ -1,7 +1,7 @@
 package postbox
 
 // This file declares a worker's consumer in the database, which validates the options. Only a queue that is as new as
-// this library has the routine declare_worker, so a worker waits here until its queue has been migrated.
+// this library has the routine join_queue, so a worker waits here until its queue has been migrated.
 
 import (
 	"context"
@@ -24,6 +24,17 @@ const (
 
 const queueOutdated = "the queue is missing or older than the library"
 
+// Order says whether a consumer applies the events of an aggregate one after another.
+type Order string
+
+const (
+	// OrderArrival applies each aggregate's events in the order in which they arrived, so a failed event holds back the
+	// later ones.
+	OrderArrival Order = "arrival"
+	// OrderNone lets no event wait for another. It suits independent tasks, such as sending mail.
+	OrderNone Order = "none"
+)
+
 // RetryPolicy says how a consumer retries a failed event. A field with the zero value is not set. A setting that no
 // running worker sets returns to what SQL or a configuration file has set, or else to its default.
 type RetryPolicy struct {
@@ -42,7 +53,7 @@ type RetryPolicy struct {
 // declare returns false without an error if the worker is stopped while it waits for the migration.
 func (d *dispatcher[Tx]) declare() (isDeclared bool, err error) {
 	for !d.isStopping() {
-		err := d.declareWorker()
+		err := d.joinQueue()
 		if !isRoutineMissing(err) || isOwnerCheckDenied(err) {
 			return err == nil, err
 		}
@@ -79,12 +90,12 @@ func (r *run[Tx]) checkOwner() error {
 	return err
 }
 
-func (r *run[Tx]) declareWorker() error {
+func (r *run[Tx]) joinQueue() error {
 	if err := r.checkOwner(); err != nil {
 		return err
 	}
 
-	declaration := r.queue.declareWorker(r.consumer, r.declarationJSON(r.id))
+	declaration := r.queue.joinQueue(r.consumer, r.declarationJSON(r.id))
 
 	return r.call(r.ctx, r.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
 		return conn.QueryAlone(ctx, declaration, func(adapter.Row) error { return nil })
@@ -100,16 +111,16 @@ func isRoutineMissing(err error) bool {
 func (c *Consumer[Tx]) migrationHint() string {
 	step := "run `postbox migrate`"
 	if c.client.driver.Database() == adapter.MySQL {
-		step += " or grant EXECUTE on `declare_worker`"
+		step += " or grant EXECUTE on `join_queue`"
 	}
-	return step + ", and " + upgradePointer
+	return step + `, and see "Upgrading from 0.7.0" in the changelog`
 }
 
 // processID shows the database that one program has several consumers, of which none is another's new name.
 var processID = newUUID()
 
-// declarationJSON has the rate and each part of the retry policy only if the application has set it, so that the
-// others keep their stored values.
+// declarationJSON has the rate, the order and each part of the retry policy only if the application has set it. The
+// database supplies the others.
 func (c *Consumer[Tx]) declarationJSON(workerID string) string {
 	retry := c.config.Retry
 	options := map[string]any{
@@ -133,6 +144,9 @@ func (c *Consumer[Tx]) declarationJSON(workerID string) string {
 	}
 	if c.config.Rate != "" {
 		options["rate"] = c.config.Rate
+	}
+	if c.config.Order != "" {
+		options["order"] = c.config.Order
 	}
 	return plainJSON(options)
 }

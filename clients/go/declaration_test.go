@@ -20,7 +20,7 @@ type undefinedFunction struct{}
 func (undefinedFunction) Error() string    { return "the function does not exist" }
 func (undefinedFunction) SQLState() string { return "42883" }
 
-// olderQueue is a driver, a pool and a connection for a queue that lacks declare_worker. Any other statement panics.
+// olderQueue is a driver, a pool and a connection for a queue that lacks join_queue. Any other statement panics.
 type olderQueue struct {
 	adapter.Driver[any]
 	adapter.Conn[any]

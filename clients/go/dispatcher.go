@@ -154,6 +154,7 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 	}
 
 	began := time.Now()
+	epoch := d.held.currentEpoch()
 	req := d.newRequest(wanted, began)
 	reply, err := d.dispatchLeases(req)
 	if err != nil {
@@ -166,8 +167,11 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 	if reply.Warnings != nil {
 		d.logNewWarnings(reply.Warnings)
 	}
-	if reply.IsDrained {
-		d.stop()
+	if reply.Paused != nil {
+		d.held.withdraw()
+	}
+	if reply.IsDrained && !d.isStopping() {
+		d.endDrained(reply)
 	}
 	if d.isListening.Load() && d.mode != untilEmpty && !d.isStopping() {
 		d.quietFor = time.Duration(reply.WaitMillis) * time.Millisecond
@@ -175,8 +179,20 @@ func (d *dispatcher[Tx]) fetch(wanted int) ([]*lease, error) {
 
 	for _, l := range reply.leases {
 		l.isExternal = d.isExternal(l.messages[0])
+		l.epoch = epoch
 	}
 	return reply.leases, nil
+}
+
+// endDrained ends a run until empty, and keeps the reason why it may leave events behind.
+func (d *dispatcher[Tx]) endDrained(reply *reply) {
+	switch {
+	case reply.Obstacle != nil:
+		d.fail(&ObstacleError{Text: *reply.Obstacle})
+	case reply.Paused != nil:
+		d.paused.Store(&PausedError{Reason: *reply.Paused})
+	}
+	d.stop()
 }
 
 func (d *dispatcher[Tx]) logNewWarnings(warnings []queueWarning) {
@@ -186,7 +202,7 @@ func (d *dispatcher[Tx]) logNewWarnings(warnings []queueWarning) {
 	for _, warning := range warnings {
 		key := warningKey{warning.Code, warning.Subject}
 		if !previous[key] {
-			d.warn(warning.Text, "code", warning.Code)
+			d.logger().Log(d.ctx, warning.logLevel(), "postbox: "+warning.Text, "code", warning.Code)
 		}
 		d.warned[key] = true
 	}

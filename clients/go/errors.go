@@ -63,6 +63,16 @@ func (e *Error) Is(target error) bool { return target == e.Kind }
 // Unwrap returns the cause.
 func (e *Error) Unwrap() error { return e.Err }
 
+// ObstacleError says that [Consumer.RunUntilEmpty] cannot apply the events that were committed before it began. For
+// example, no relay runs, or the consumer is new and waits for an operator's answer.
+type ObstacleError struct {
+	// Text is the database's description of the obstacle, with a hint.
+	Text string
+}
+
+// Error returns the text.
+func (e *ObstacleError) Error() string { return e.Text }
+
 func newError(kind error, hint, format string, args ...any) error {
 	return &Error{Kind: kind, Hint: hint, Err: fmt.Errorf(format, args...)}
 }

@@ -10,7 +10,8 @@ import (
 )
 
 // Handler applies an event in tx, which the worker commits if the handler returns nil. An error or a panic rolls tx
-// back, and uses one of the event's attempts, unless the error is [Later], a serialization failure or a deadlock.
+// back, and uses one of the event's attempts, unless the error is [Later], [PauseConsumer], a serialization failure or
+// a deadlock.
 //
 // The worker notices a handler that ends tx, and tx stops working when the handler has ended. Wrap errors with %w, so
 // that the worker recognises them. ctx has the event's trace and correlation id. It ends after the worker's timeout,
@@ -152,8 +153,8 @@ func (e *PermanentError) Error() string {
 func (e *PermanentError) Unwrap() error { return e.reason }
 
 // Later returns the error with which a handler asks to get its event again after delay, at most 30 days. That uses no
-// attempt. Return it for an outage of something that the handler calls. The other events of a batch then run alone,
-// and do not wait. reason may be nil.
+// attempt. Only this event and the later ones of its aggregate wait, and the other events of a batch run alone. To make
+// all events wait, return [PauseConsumer]. reason may be nil.
 func Later(delay time.Duration, reason error) error {
 	return &LaterError{Delay: delay, Err: reason}
 }

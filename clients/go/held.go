@@ -28,6 +28,12 @@ type held struct {
 	done []string
 	// unrecorded has the leases whose failure a stopping worker could not record.
 	unrecorded []string
+
+	// pausing counts the handlers that have asked for a pause, which the database may not know yet.
+	pausing int
+	// epoch grows with each sign of a pause. A lease from an earlier epoch is withdrawn: it must not start, and goes
+	// back to the queue.
+	epoch uint64
 }
 
 type timedLease struct {
@@ -52,12 +58,53 @@ func (h *held) add(leases []*lease, now time.Time) {
 	}
 }
 
+// currentEpoch is the epoch of the leases from a call that begins now.
+func (h *held) currentEpoch() uint64 {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	return h.epoch
+}
+
+// withdraw applies to all leases that have not started, including those of a call in flight.
+func (h *held) withdraw() {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	h.epoch++
+}
+
+// beginPause withdraws every lease that is requested before endPause.
+func (h *held) beginPause() {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	h.pausing++
+}
+
+func (h *held) endPause() {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	h.pausing--
+	h.epoch++
+}
+
+func (h *held) isWithdrawn(l *lease) bool {
+	h.mutex.Lock()
+	defer h.mutex.Unlock()
+
+	return h.isWithdrawnLocked(l)
+}
+
+func (h *held) isWithdrawnLocked(l *lease) bool { return h.pausing > 0 || l.epoch != h.epoch }
+
 // start gives a free slot to the next lease, or returns nil.
 func (h *held) start(isStopping bool, now time.Time) *lease {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
 
-	if len(h.waiting) == 0 || len(h.running) >= h.slots || isStopping {
+	if len(h.waiting) == 0 || len(h.running) >= h.slots || isStopping || h.isWithdrawnLocked(h.waiting[0].lease) {
 		return nil
 	}
 
@@ -100,25 +147,31 @@ func (h *held) finish(l *lease, rest remainder, now time.Time) {
 	}
 }
 
-// dropWaiting drops the leases that have waited for limit, and reports whether there were any.
+// dropWaiting drops the leases that are withdrawn or have waited for limit, and reports whether there were any.
 func (h *held) dropWaiting(limit time.Duration, now time.Time) bool {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
 
 	before := len(h.waiting)
-	h.waiting = slices.DeleteFunc(h.waiting, func(l timedLease) bool { return now.Sub(l.since) >= limit })
+	h.waiting = slices.DeleteFunc(h.waiting, func(l timedLease) bool {
+		return h.isWithdrawnLocked(l.lease) || now.Sub(l.since) >= limit
+	})
 	return len(h.waiting) < before
 }
 
-// untilDrop returns the time until a lease has waited for waitMax, but no more than limit.
+// untilDrop returns the time until a waiting lease must go back to the queue, but no more than limit.
 func (h *held) untilDrop(limit time.Duration, now time.Time) time.Duration {
 	h.mutex.Lock()
 	defer h.mutex.Unlock()
 
-	if len(h.waiting) == 0 {
+	switch {
+	case len(h.waiting) == 0:
 		return limit
+	case h.isWithdrawnLocked(h.waiting[0].lease):
+		return 0
+	default:
+		return min(limit, waitMax-now.Sub(h.waiting[0].since))
 	}
-	return min(limit, waitMax-now.Sub(h.waiting[0].since))
 }
 
 func (h *held) count() int {
@@ -144,7 +197,7 @@ func (h *held) wanted(now time.Time) int {
 	}
 
 	allowance := len(h.finished)
-	if len(h.waiting) > allowance/2 {
+	if len(h.waiting) > allowance/2 || h.pausing > 0 {
 		return 0
 	}
 	return max(h.slots-len(h.running)+allowance-len(h.waiting), 0)

@@ -9,6 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"time"
 
 	"postbox/internal/adapter"
 )
@@ -48,19 +49,22 @@ func (c *Client[Tx]) Published(ctx context.Context, tx Tx) ([]*Message, error) {
 		SELECT event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
 			(SELECT coalesce(json_object_agg(key, value), '{}')::text FROM jsonb_each_text(headers)
 				WHERE value IS NOT NULL),
-			coalesce(convert_to(payload::text, 'UTF8'), payload_binary)
+			coalesce(convert_to(payload::text, 'UTF8'), payload_binary),
+			(extract(epoch FROM created_at) * 1e6)::bigint
 		FROM ` + pg.schema + `.outbox WHERE txid = pg_current_xact_id() ORDER BY id`)
 	var messages []*Message
 	err = q.Query(ctx, read, func(row adapter.Row) error {
 		var m Message
 		var headers string
 		var payload sql.Null[[]byte]
+		var createdMicros int64
 		err := row.Scan(&m.ID, &m.Type, &m.AggregateType, &m.AggregateID, &m.AggregateSeq, &m.SchemaVersion,
-			&m.ContentType, &headers, &payload)
+			&m.ContentType, &headers, &payload, &createdMicros)
 		if err != nil {
 			return err
 		}
 		m.Payload = payloadBytes(payload)
+		m.PublishedAt = time.UnixMicro(createdMicros).UTC()
 		messages = append(messages, &m)
 		return json.Unmarshal([]byte(headers), &m.Headers)
 	})
@@ -92,6 +96,7 @@ func (c *Consumer[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
 		SchemaVersion: row.SchemaVersion,
 		ContentType:   row.ContentType,
 		Payload:       row.payloadJSON,
+		PublishedAt:   time.Now().UTC(),
 	}
 	if row.Binary != nil {
 		message.Payload = row.Binary

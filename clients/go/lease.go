@@ -8,6 +8,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"sync/atomic"
 	"time"
@@ -22,6 +23,10 @@ type lease struct {
 	// id is a checked UUID, and so is safe in a SQL literal.
 	id       string
 	messages []*Message
+	// repeats has the messages that a rebuild delivers again.
+	repeats map[*Message]bool
+	// epoch is that of held when the lease was requested.
+	epoch uint64
 	// isExternal means that the handler has no transaction.
 	isExternal bool
 	// calledAt is nil unless a handler is running.
@@ -40,6 +45,10 @@ type reply struct {
 	WaitMillis int64 `json:"wait_ms"`
 	// Warnings has all of the database's present warnings. It is nil if this reply does not list them.
 	Warnings []queueWarning `json:"warnings"`
+	// Paused is the reason for a handler's pause, while that lasts.
+	Paused *string `json:"paused"`
+	// Obstacle comes with IsDrained, if the run cannot apply the events that were committed before it began.
+	Obstacle *string `json:"obstacle"`
 
 	leases    []*lease
 	hasStatus bool
@@ -50,10 +59,25 @@ type queueWarning struct {
 	Code    string `json:"code"`
 	Subject string `json:"subject"`
 	Text    string `json:"text"`
+	Level   string `json:"level"`
+}
+
+func (w queueWarning) logLevel() slog.Level {
+	if w.Level == "error" {
+		return slog.LevelError
+	}
+	return slog.LevelWarn
 }
 
 // warningKey identifies a warning, whose text can change.
 type warningKey struct{ code, subject string }
+
+// delivery has the facts about an event that are not columns on MySQL. There, they are the status of the event's row.
+type delivery struct {
+	PublishedAt time.Time `json:"published_at"`
+	IsBackfill  bool      `json:"is_backfill"`
+	IsRepeat    bool      `json:"is_repeat"`
+}
 
 // columnCount is the width of MySQL's rows. The worker needs none of the columns that follow attempts, except for
 // status.
@@ -88,22 +112,30 @@ func (r *reply) readRow(row adapter.Row) error {
 	var id string
 	var headers string
 	var payload sql.Null[[]byte]
+	var status []byte
 
 	columns := []any{
 		&id, &m.ID, &m.Type, &m.AggregateType, &m.AggregateID, &m.AggregateSeq, &m.SchemaVersion, &m.ContentType,
 		&headers, &payload, &m.Topic, &m.Attempts,
 	}
-	columns = append(columns, skipColumns(columnCount-len(columns))...)
-	if err := row.Scan(columns...); err != nil {
+	columns = append(columns, skipColumns(columnCount-len(columns)-1)...)
+	if err := row.Scan(append(columns, &status)...); err != nil {
 		return err
 	}
 
+	var facts delivery
+	if err := json.Unmarshal(status, &facts); err != nil {
+		return fmt.Errorf("%w: the status of event %s: %w", errUndecodable, m.ID, err)
+	}
+
 	m.Payload = payloadBytes(payload)
-	return r.add(id, &m, headers)
+	return r.add(id, &m, headers, facts)
 }
 
 // dispatchedEvent is an element of the JSON array from PostgreSQL's dispatch_leases.
 type dispatchedEvent struct {
+	delivery
+
 	Lease         string   `json:"lease"`
 	ID            string   `json:"event_id"`
 	Type          string   `json:"event_type"`
@@ -150,7 +182,7 @@ func (r *reply) readJSON(row adapter.Row) error {
 			Topic:         event.Topic,
 			Attempts:      event.Attempts,
 		}
-		if err := r.add(event.Lease, message, event.Headers); err != nil {
+		if err := r.add(event.Lease, message, event.Headers, event.delivery); err != nil {
 			return err
 		}
 	}
@@ -158,20 +190,25 @@ func (r *reply) readJSON(row adapter.Row) error {
 }
 
 // add groups adjacent events by their lease.
-func (r *reply) add(id string, message *Message, headers string) error {
+func (r *reply) add(id string, message *Message, headers string, facts delivery) error {
 	if err := json.Unmarshal([]byte(headers), &message.Headers); err != nil {
 		return fmt.Errorf("%w: the headers of event %s: %w", errUndecodable, message.ID, err)
 	}
+	message.PublishedAt = facts.PublishedAt.UTC()
+	message.IsBackfill = facts.IsBackfill
 
 	if len(r.leases) == 0 || r.leases[len(r.leases)-1].id != id {
 		if parseUUID(id) == "" {
 			return fmt.Errorf("%w: the lease %q is not a UUID", errUndecodable, id)
 		}
-		r.leases = append(r.leases, &lease{id: id, lost: make(chan struct{}, 1)})
+		r.leases = append(r.leases, &lease{id: id, repeats: map[*Message]bool{}, lost: make(chan struct{}, 1)})
 	}
 
 	last := r.leases[len(r.leases)-1]
 	last.messages = append(last.messages, message)
+	if facts.IsRepeat {
+		last.repeats[message] = true
+	}
 	return nil
 }
 

@@ -6,6 +6,7 @@ import (
 	"encoding/json"
 	"errors"
 	"reflect"
+	"time"
 )
 
 // Message is an event as a consumer receives it.
@@ -32,6 +33,12 @@ type Message struct {
 	Topic string
 	// Attempts counts the earlier attempts that failed. Only a running [Consumer] sets it.
 	Attempts int
+	// PublishedAt is when the event was written to the outbox, in UTC. For a broker's message it is the message's time,
+	// or else that of its arrival. [Decode] does not set it.
+	PublishedAt time.Time
+	// IsBackfill says that an operator has queued the event from the history, as with `postbox consumers add --since`.
+	// A handler can use it to skip a notification about an old event.
+	IsBackfill bool
 }
 
 // PayloadOf decodes the message's JSON payload. It returns [ErrBadMessage] if the message has another event type or

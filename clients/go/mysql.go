@@ -49,7 +49,7 @@ func (m mysql) call(function string, args ...any) adapter.Statement {
 
 func sequenceKey(of aggregate) string { return of.typ + "\x00" + of.id }
 
-func (m mysql) publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error {
+func checkTextLengths(rows []outboxRow) error {
 	for i := range rows {
 		for _, field := range rows[i].texts() {
 			if chars := utf8.RuneCountInString(field.value); chars > mysqlCharsMax {
@@ -58,7 +58,13 @@ func (m mysql) publish(ctx context.Context, q adapter.Querier, rows []outboxRow)
 			}
 		}
 	}
+	return nil
+}
 
+func (m mysql) publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error {
+	if err := checkTextLengths(rows); err != nil {
+		return err
+	}
 	if err := m.checkOwnerOnce(ctx, q); err != nil {
 		return err
 	}

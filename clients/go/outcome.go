@@ -21,6 +21,7 @@ const (
 	kindNotBegun  failureKind = "not_begun"
 	kindEnded     failureKind = "ended"
 	kindLater     failureKind = "later"
+	kindPause     failureKind = "pause"
 	kindPermanent failureKind = "permanent"
 	kindUnhandled failureKind = "unhandled"
 	kindError     failureKind = "error"
@@ -90,11 +91,11 @@ type ending struct {
 	rollback uint64
 }
 
-// code returns the SQLSTATE and MySQL's error number, with which the database chooses the outcome. After [Later], it
-// returns the event's id instead, so that only this event of a batch waits.
+// code returns the SQLSTATE and MySQL's error number, with which the database chooses the outcome. After [Later] or
+// [PauseConsumer], it returns the event's id instead, so that only this event of a batch is put back.
 func (e *ending) code(eventID string) (code string, number uint64) {
 	switch {
-	case e.kind == kindLater && e.cause != errShutdown:
+	case e.kind == kindPause, e.kind == kindLater && e.cause != errShutdown:
 		return eventID, 0
 	case e.rollback != 0 && e.kind != kindLater:
 		return "", e.rollback
@@ -105,11 +106,14 @@ func (e *ending) code(eventID string) (code string, number uint64) {
 
 // endingOf classifies a failure after which the transaction is not known to have ended early.
 func endingOf(cause error) *ending {
+	pause, _ := inspect.As[*PauseConsumerError](cause)
 	later, _ := inspect.As[*LaterError](cause)
 	_, isPermanent := inspect.As[*PermanentError](cause)
 	_, isUnhandled := cause.(unhandledError)
 
 	switch {
+	case pause != nil:
+		return &ending{kind: kindPause, delay: pause.Delay, cause: pause}
 	case later != nil:
 		return &ending{kind: kindLater, delay: later.Delay, cause: cause}
 	case cause == errShutdown:
@@ -123,10 +127,15 @@ func endingOf(cause error) *ending {
 	}
 }
 
-// reason is the text that the queue stores: the message, shortened to leave room for the innermost frames.
+// reason is the text that the queue stores: the message, shortened to leave room for the innermost frames. The
+// reason for a pause has no frames, because operators read it in `postbox status`.
 func (e *ending) reason() string {
 	message := inspect.Text(e.cause)
-	stack := strings.TrimPrefix(withStack(e.cause), message)
+
+	stack := ""
+	if e.kind != kindPause {
+		stack = strings.TrimPrefix(withStack(e.cause), message)
+	}
 
 	frames := ""
 	for _, frame := range stackFrame.FindAllString(stack, -1) {

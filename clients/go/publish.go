@@ -6,7 +6,8 @@ import (
 )
 
 // Publish writes the event in tx, and returns its id. The event is delivered if and only if tx commits. It carries the
-// trace and the correlation id of ctx.
+// trace and the correlation id of ctx. While a handler repeats an event for `postbox consumers rebuild`, Publish stores
+// nothing in that handler's transaction.
 //
 // postbox's errors are [ErrNotInTransaction], [ErrInvalidEvent], [ErrPayloadTooLarge], [ErrSequenceConflict] and
 // [ErrNotInstalled].
@@ -24,6 +25,11 @@ func (c *Client[Tx]) PublishAll(ctx context.Context, tx Tx, events []Event) ([]s
 	if err != nil || len(events) == 0 {
 		return nil, err
 	}
+	writer, err := c.writerFor(ctx, tx)
+	if err != nil {
+		return nil, err
+	}
+
 	ambient := contextHeaders(ctx, c.config.Propagator)
 	rows, ids := make([]outboxRow, len(events)), make([]string, len(events))
 	for i, event := range events {
@@ -33,7 +39,8 @@ func (c *Client[Tx]) PublishAll(ctx context.Context, tx Tx, events []Event) ([]s
 		}
 		ids[i] = rows[i].ID
 	}
-	if err := c.dialect.publish(ctx, q, rows); err != nil {
+
+	if err := writer.publish(ctx, q, rows); err != nil {
 		return nil, c.explain(err, "outbox")
 	}
 	return ids, nil
@@ -46,7 +53,12 @@ func (c *Client[Tx]) NextSeq(ctx context.Context, tx Tx, aggregateType, aggregat
 	if err != nil {
 		return 0, err
 	}
-	seq, err := c.dialect.nextSeq(ctx, q, aggregate{aggregateType, aggregateID})
+	writer, err := c.writerFor(ctx, tx)
+	if err != nil {
+		return 0, err
+	}
+
+	seq, err := writer.nextSeq(ctx, q, aggregate{aggregateType, aggregateID})
 	return seq, c.explain(err, "outbox")
 }
 

@@ -22,7 +22,7 @@ var errNoConnection = errors.New("the pool gave no connection within the stateme
 
 // queueDialect is a dialect that has a receive queue.
 type queueDialect interface {
-	declareWorker(consumer, options string) adapter.Statement
+	joinQueue(consumer, options string) adapter.Statement
 	// dispatchLeases takes the arguments of the SQL procedure.
 	dispatchLeases(ctx context.Context, conn adapter.Session, reply *reply, args ...any) error
 	beginLease(id string) []adapter.Statement

@@ -13,8 +13,8 @@ func (m mysql) procedure(call string, args ...any) adapter.Statement {
 	return statement("CALL "+m.database+"."+withText(call), args...)
 }
 
-func (m mysql) declareWorker(consumer, options string) adapter.Statement {
-	return m.procedure("declare_worker($text, $text)", consumer, options)
+func (m mysql) joinQueue(consumer, options string) adapter.Statement {
+	return m.procedure("join_queue($text, $text)", consumer, options)
 }
 
 func (m mysql) dispatchLeases(ctx context.Context, conn adapter.Session, reply *reply, args ...any) error {

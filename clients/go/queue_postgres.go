@@ -17,8 +17,8 @@ func (p *postgres) procedure(call string, args ...any) adapter.Statement {
 	return statement("CALL "+p.schema+"."+call, args...)
 }
 
-func (p *postgres) declareWorker(consumer, options string) adapter.Statement {
-	return p.call("declare_worker($1::text, $2::text)", consumer, options)
+func (p *postgres) joinQueue(consumer, options string) adapter.Statement {
+	return p.call("join_queue($1::text, $2::text)", consumer, options)
 }
 
 func (p *postgres) dispatchLeases(ctx context.Context, conn adapter.Session, reply *reply, args ...any) error {

@@ -46,6 +46,7 @@ type run[Tx any] struct {
 	commits         chan struct{}
 	isListening     atomic.Bool
 	failure         atomic.Pointer[error]
+	paused          atomic.Pointer[PausedError]
 	failureLog      failureLog
 	// borrowed counts the connections that the slots have.
 	borrowed        atomic.Int64
@@ -70,8 +71,13 @@ func (c *Consumer[Tx]) runUntil(ctx context.Context, mode runMode) error {
 
 	if err != nil { // nobody may be reading a goroutine's result
 		c.logger().ErrorContext(ctx, "postbox: the worker has stopped", "error", err)
+		return err
 	}
-	return err
+
+	if paused := r.paused.Load(); paused != nil { // the database has sent a warning about it
+		return paused
+	}
+	return nil
 }
 
 func (c *Consumer[Tx]) newRun() (*run[Tx], error) {

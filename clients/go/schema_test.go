@@ -12,7 +12,7 @@ import (
 // These tests have no MySQL server. This one notices a script with syntax that the splitter does not know.
 func TestMySQLScriptsSplitIntoWholeStatements(t *testing.T) {
 	comments := regexp.MustCompile(`(?m)^\s*--.*$`)
-	whole := regexp.MustCompile(`(?s)^\s*(CREATE|ALTER|DROP|INSERT|UPDATE|SET|COMMIT)\b`)
+	whole := regexp.MustCompile(`(?s)^\s*(CREATE|ALTER|DROP|INSERT|UPDATE|DELETE|SET|COMMIT)\b`)
 	definitions := regexp.MustCompile(`(?m)^CREATE `)
 	for _, part := range []string{"outbox", "inbox", "requests", "queue"} {
 		created := 0

@@ -31,6 +31,9 @@ func (r *run[Tx]) occupySlot(l *lease) {
 		a := &attempt[Tx]{run: r, lease: l, firstID: l.messages[0].ID}
 		a.setCurrent(l.messages[0])
 		rest, hasCommitted := a.handle()
+		if a.isPausing {
+			r.held.endPause()
+		}
 		r.held.finish(l, rest, time.Now())
 
 		l = r.nextLease()
@@ -52,6 +55,8 @@ type attempt[Tx any] struct {
 	conn    adapter.Conn[Tx]
 	// isReusable means that the server has confirmed the transaction's end, and that the connection is healthy.
 	isReusable bool
+	// isPausing means that the handler has asked for a pause.
+	isPausing bool
 }
 
 // setCurrent makes a copy, because a handler can change its message.
@@ -86,6 +91,11 @@ func (a *attempt[Tx]) apply() *ending {
 	if err != nil {
 		return a.notBegun(err)
 	}
+	if a.held.isWithdrawn(a.lease) { // a pause began while the slot waited for its connection
+		conn.Release()
+		return nil
+	}
+
 	a.conn = conn
 	a.borrowed.Add(1)
 	defer a.release()

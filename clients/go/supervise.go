@@ -30,9 +30,14 @@ func (a *attempt[Tx]) callInTransaction() handlerResult {
 	ctx, handle, scope := a.lendInScope(ctx, a.firstID, a.conn.Lend)
 
 	isRunning, err := a.supervise(ctx, func(ctx context.Context, message *Message) error {
+		if a.lease.repeats[message] {
+			beginRepeat(scope)
+			defer endRepeat(scope)
+		}
 		return a.handler(ctx, handle.Tx, message)
 	})
 	result := handlerResult{err: err, misuse: handle.Revoke(isRunning)}
+	endRepeat(scope) // a cancelled handler may never return
 
 	// A cancelled handler keeps its scope, because the retry would repeat what it goes on to write.
 	if isRunning {
@@ -73,6 +78,7 @@ func (a *attempt[Tx]) supervise(ctx context.Context, handler messageFunc) (isRun
 		var reason error
 		select {
 		case err := <-returned:
+			a.noticePause(err)
 			return false, err
 		case <-warning:
 			a.report("the handler is still running", "after", a.warnAfter)

@@ -5,6 +5,7 @@ package postbox
 import (
 	"database/sql"
 	"encoding/json"
+	"time"
 
 	"postbox/internal/adapter"
 )
@@ -27,15 +28,17 @@ type storedEvent struct {
 func scanStoredEvent(row adapter.Row) (stored storedEvent, err error) {
 	var headers string
 	var payload sql.Null[[]byte]
+	var createdMicros int64
 
 	m := &stored.message
 	err = row.Scan(&stored.id, &m.ID, &m.Type, &m.AggregateType, &m.AggregateID, &m.AggregateSeq, &m.SchemaVersion,
-		&m.ContentType, &headers, &payload, &stored.availableMicros, &stored.nowMicros)
+		&m.ContentType, &headers, &payload, &createdMicros, &stored.availableMicros, &stored.nowMicros)
 	if err != nil {
 		return stored, err
 	}
 
 	m.Payload = payloadBytes(payload)
+	m.PublishedAt = time.UnixMicro(createdMicros).UTC()
 	m.Headers, err = decodeStoredHeaders(headers)
 	return stored, err
 }
@@ -64,6 +67,7 @@ func (p *postgres) readOutbox(afterID int64) adapter.Statement {
 	return statement(`
 		SELECT id, event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
 			content_type, headers::text, coalesce(convert_to(payload::text, 'UTF8'), payload_binary),
+			(extract(epoch FROM created_at) * 1e6)::bigint,
 			coalesce(extract(epoch FROM available_at) * 1e6, 0)::bigint,
 			(extract(epoch FROM statement_timestamp()) * 1e6)::bigint
 		FROM `+p.outbox()+`
@@ -79,6 +83,7 @@ func (m mysql) readOutbox(afterID int64) adapter.Statement {
 		SELECT id, event_id, CAST(event_type AS BINARY), CAST(aggregate_type AS BINARY), CAST(aggregate_id AS BINARY),
 			aggregate_seq, schema_version, CAST(content_type AS BINARY), CAST(headers AS BINARY),
 			coalesce(CAST(payload AS BINARY), payload_binary),
+			timestampdiff(MICROSECOND, '1970-01-01', created_at),
 			coalesce(timestampdiff(MICROSECOND, '1970-01-01', available_at), 0),
 			timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
 		FROM `+m.outbox()+`
@@ -92,6 +97,7 @@ func (s sqlite) readOutbox(afterID int64) adapter.Statement {
 	return statement(`
 		SELECT id, event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
 			content_type, headers, coalesce(payload, payload_binary),
+			created_at * 1000,
 			coalesce(available_at, 0) * 1000,
 			CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER) * 1000
 		FROM `+s.outbox()+`

@@ -13,7 +13,8 @@ var errUnconfirmed = Later(0, errors.New("the worker's heartbeats do not reach t
 
 // HandlerWithoutTransaction makes an external call for an event, and holds no connection meanwhile. It runs at least
 // once and in order per aggregate, so pass message.ID as the call's idempotency key. An error or a panic uses one of
-// the event's attempts, unless the error is [Later].
+// the event's attempts, unless the error is [Later] or [PauseConsumer]. It is not called for an event that
+// `postbox consumers rebuild` repeats.
 //
 // ctx is that of a [Handler], and also ends if another worker may have taken the event. The consumer's Batch must be 1.
 type HandlerWithoutTransaction func(ctx context.Context, message *Message) error
@@ -73,6 +74,9 @@ func (c *Consumer[Tx]) externalChain() HandlerWithoutTransaction {
 
 // callExternal is apply for a handler without a transaction.
 func (a *attempt[Tx]) callExternal() *ending {
+	if a.lease.repeats[a.lease.messages[0]] { // the call was made when the event first arrived
+		return nil
+	}
 	if a.safeFor() <= 0 {
 		return endingOf(errUnconfirmed)
 	}

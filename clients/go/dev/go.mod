@@ -23,8 +23,8 @@ require (
 	gorm.io/driver/postgres v1.6.3
 	gorm.io/gorm v1.31.2
 	modernc.org/sqlite v1.64.0
-	postbox v0.7.0
-	postbox/postboxgorm v0.7.0
+	postbox v0.8.0
+	postbox/postboxgorm v0.8.0
 )
 
 require (

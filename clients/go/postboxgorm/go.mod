@@ -6,7 +6,7 @@ go 1.27.0
 require (
 	gorm.io/driver/postgres v1.6.3
 	gorm.io/gorm v1.31.2
-	postbox v0.7.0
+	postbox v0.8.0
 )
 
 require (

@@ -10,7 +10,7 @@ require (
 	go.opentelemetry.io/otel/sdk v1.48.0
 	go.opentelemetry.io/otel/sdk/metric v1.48.0
 	go.opentelemetry.io/otel/trace v1.48.0
-	postbox v0.7.0
+	postbox v0.8.0
 )
 
 require (

@@ -9,7 +9,7 @@ require (
 	github.com/jackc/pgx/v5 v5.14.1
 	github.com/riverqueue/river v0.51.2
 	github.com/riverqueue/river/riverdriver/riverpgxv5 v0.51.2
-	postbox v0.7.0
+	postbox v0.8.0
 )
 
 require (

@@ -81,8 +81,7 @@ func (s *session[Tx]) answer(ctx context.Context, r request) (any, error) {
 	case "schema":
 		return postbox.SchemaSQL(r.Database, r.Part)
 	case "work":
-		s.work(ctx, r)
-		return nil, nil
+		return s.work(ctx, r)
 	case "serve":
 		return s.serve(r)
 	default:

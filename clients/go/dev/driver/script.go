@@ -5,6 +5,7 @@ import (
 	"context"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"log"
 	"os"
 	"runtime"
@@ -37,14 +38,14 @@ func (s *session[Tx]) handleScript(ctx context.Context, tx Tx, m *postbox.Messag
 		if command == "first" && m.Attempts > 0 {
 			return nil
 		}
-		if err := s.obey(ctx, tx, command); err != nil {
+		if err := s.obey(ctx, tx, m, command); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (s *session[Tx]) obey(ctx context.Context, tx Tx, command string) error {
+func (s *session[Tx]) obey(ctx context.Context, tx Tx, m *postbox.Message, command string) error {
 	verb, text, _ := strings.Cut(command, " ")
 	exec := func(tx Tx) error { return s.exec(ctx, tx, text) }
 
@@ -87,12 +88,32 @@ func (s *session[Tx]) obey(ctx context.Context, tx Tx, command string) error {
 		return postbox.Permanent(errors.New("it failed"))
 	case "later":
 		return postbox.Later(seconds(must(strconv.ParseFloat(text, 64))), nil)
+	case "pause":
+		return postbox.PauseConsumer(seconds(must(strconv.ParseFloat(text, 64))), errors.New("it is down"))
+	case "describe":
+		return s.exec(ctx, tx, s.insertEffect, m.ID, fmt.Sprintf("%d %t", m.PublishedAt.UnixMilli(), m.IsBackfill))
+	case "publish":
+		return s.forward(ctx, tx, text)
+	case "elsewhere":
+		ctx := postbox.OutsideTransaction(ctx)
+		return s.transact(ctx, func(other Tx) error { return s.forward(ctx, other, text) })
 	case "exit":
 		runtime.Goexit()
 	default:
 		return errors.New("unknown command " + verb)
 	}
 	return nil
+}
+
+func (s *session[Tx]) forward(ctx context.Context, tx Tx, aggregateID string) error {
+	seq, err := s.pb.NextSeq(ctx, tx, "script", aggregateID)
+	if err != nil {
+		return err
+	}
+
+	event := postbox.Event{Type: "forwarded", AggregateType: "script", AggregateID: aggregateID, AggregateSeq: &seq}
+	_, err = s.pb.Publish(ctx, tx, event)
+	return err
 }
 
 func (s *session[Tx]) nested(ctx context.Context, tx Tx, body func(Tx) error) error {

@@ -16,8 +16,10 @@ import (
 // noLimit is the library's value for a timeout_s of 0.
 const noLimit = -1
 
-func (s *session[Tx]) work(ctx context.Context, r request) {
-	config := postbox.ConsumerConfig{Concurrency: r.Concurrency, Batch: r.Batch, Rate: r.Rate}
+func (s *session[Tx]) work(ctx context.Context, r request) (any, error) {
+	config := postbox.ConsumerConfig{
+		Concurrency: r.Concurrency, Batch: r.Batch, Rate: r.Rate, Order: postbox.Order(r.Order),
+	}
 	consumer := s.consumer(r.Consumer, &config)
 	consumer.SetOwnSession(r.OwnSession)
 	if r.TimeoutS != nil {
@@ -33,11 +35,16 @@ func (s *session[Tx]) work(ctx context.Context, r request) {
 		consumer.Use(logging[Tx]("outer"), logging[Tx]("inner"))
 	}
 
-	if r.UntilEmpty {
-		exitOn(consumer.RunUntilEmpty(ctx))
-	} else {
+	if !r.UntilEmpty {
 		s.workers.Go(func() { exitOn(consumer.Run(ctx)) })
+		return nil, nil
 	}
+
+	err := consumer.RunUntilEmpty(ctx)
+	if paused, ok := errors.AsType[*postbox.PausedError](err); ok {
+		return paused.Reason, nil
+	}
+	return nil, err
 }
 
 func exitOn(err error) {

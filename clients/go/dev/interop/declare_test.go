@@ -167,17 +167,18 @@ func TestTypesAndPolicyAreDeclaredOnceUnderTheWorkersID(t *testing.T) {
 
 		Equal(t, m.value("SELECT revision FROM @queue_consumer"), revision)
 		Equal(t, optionsOf(seen), `{"attempts_max":3,"backoff_max_ms":9000,"backoff_ms":2000,"dead_blocks":false,`+
-			`"event_types":["l'été","order.paid"]}`)
+			`"event_types":["l'été","order.paid"],"order":"arrival"}`)
 	})
 }
 
-func TestARateIsDeclaredAsItIsWritten(t *testing.T) {
+func TestTheRateAndTheOrderAreDeclaredAsTheyAreWritten(t *testing.T) {
 	onBoth(t, func(t *testing.T, m mail) {
-		consumer := m.client.NewConsumer("mail", &postbox.ConsumerConfig{Rate: "3000/m"})
+		consumer := m.client.NewConsumer("mail", &postbox.ConsumerConfig{Rate: "3000/m", Order: postbox.OrderNone})
 		consumer.HandleOther(succeed)
 		Check(consumer.RunUntilEmpty(t.Context()))
 
-		Equal(t, optionsOf(m.value("SELECT options FROM @queue_declaration")), `{"event_types":null,"rate":"3000/m"}`)
+		stored := optionsOf(m.value("SELECT options FROM @queue_declaration"))
+		Equal(t, stored, `{"event_types":null,"order":"none","rate":"3000/m"}`)
 	})
 }
 
@@ -187,7 +188,7 @@ func TestHandleOtherDeclaresAllTypes(t *testing.T) {
 		consumer.HandleOther(succeed)
 		Check(consumer.RunUntilEmpty(t.Context()))
 
-		Equal(t, optionsOf(m.value("SELECT options FROM @queue_declaration")), `{"event_types":null}`)
+		Equal(t, optionsOf(m.value("SELECT options FROM @queue_declaration")), `{"event_types":null,"order":"arrival"}`)
 	})
 }
 

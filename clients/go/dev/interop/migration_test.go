@@ -20,13 +20,13 @@ func checkMigrationHint(t *testing.T, text string) {
 	t.Helper()
 	Contains(t, text, "the queue is missing or older than the library")
 	Contains(t, text, "hint: run `postbox migrate`")
-	Contains(t, text, "Upgrading from 0.6.0")
+	Contains(t, text, "Upgrading from 0.7.0")
 }
 
 func TestRunUntilEmptyTakesNoEventFromAnOlderQueue(t *testing.T) {
 	onBoth(t, func(t *testing.T, m mail) {
 		m.exec(placeAndPay)
-		m.exec("DROP PROCEDURE @declare_worker")
+		m.exec("DROP PROCEDURE @join_queue")
 
 		err := m.consumer(postbox.RetryPolicy{}, func() { t.Error("the handler ran") }).RunUntilEmpty(t.Context())
 		Is(t, err, postbox.ErrNotInstalled)
@@ -44,7 +44,7 @@ func TestRunUntilEmptyNamesTheGrantOnMySQL(t *testing.T) {
 	err := consumer.RunUntilEmpty(t.Context())
 	Is(t, err, postbox.ErrNotInstalled)
 	checkMigrationHint(t, fmt.Sprint(err))
-	Contains(t, fmt.Sprint(err), "grant EXECUTE on `declare_worker`")
+	Contains(t, fmt.Sprint(err), "grant EXECUTE on `join_queue`")
 }
 
 func TestRunWaitsUntilTheQueueIsInstalled(t *testing.T) {

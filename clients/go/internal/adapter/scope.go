@@ -18,6 +18,8 @@ type Scope struct {
 	TxID   any
 	// Warn logs a problem.
 	Warn func(problem error)
+	// IsRepeat is true while the handler runs for an event that a rebuild delivers again.
+	IsRepeat atomic.Bool
 
 	isClosed atomic.Bool
 	wasLate  atomic.Bool

@@ -119,13 +119,22 @@ func TestACallThatHangsTimesOut(t *testing.T) {
 	Contains(t, errorsOf(t, pool, name), "exceeded its timeout")
 }
 
+// connectToNewQueue suits a subscribed consumer, which would wait for the outbox events of other tests.
+func connectToNewQueue(t *testing.T) (*pgxpool.Pool, *postbox.Client[pgx.Tx]) {
+	pool := Must(postboxpgx.NewPool(t.Context(), EmptyDatabaseURL(t)))
+	t.Cleanup(pool.Close)
+
+	Must(pool.Exec(t.Context(), Must(postbox.SchemaSQL("postgres", "queue"))))
+	return pool, postbox.New(postboxpgx.Driver(pool), Quiet)
+}
+
 func TestAConsumerDeclaresItsTypesAndPolicy(t *testing.T) {
 	const query = `
 		SELECT concat_ws(' ', p.event_types, p.attempts_max, p.backoff_ms, p.backoff_max_ms)
 		FROM postbox.queue_declaration d, postbox.queue_policy(d.consumer, d.declarer) p
 		WHERE d.consumer = $1`
 
-	pool, pb := Connect(t, Quiet)
+	pool, pb := connectToNewQueue(t)
 	for want, retry := range map[string]postbox.RetryPolicy{
 		`["order.paid"] 300 1000 300000`: {},
 		`["order.paid"] 300 2000 300000`: {Backoff: 2 * time.Second},
@@ -146,7 +155,7 @@ func TestAConsumerKeepsThePolicyThatAMigrationHasDeclared(t *testing.T) {
 		FROM postbox.queue_declaration d, postbox.queue_policy(d.consumer, d.declarer) p
 		WHERE d.consumer = $1 AND d.kind = 'worker'`
 
-	pool, pb := Connect(t, Quiet)
+	pool, pb := connectToNewQueue(t)
 	for want, retry := range map[string]postbox.RetryPolicy{
 		"3 7000": {},
 		"3 2000": {Backoff: 2 * time.Second},

@@ -14,11 +14,16 @@ import (
 	"postbox/postboxsql"
 )
 
-// Register adds a consumer whose events are dead after one attempt, and whose leases never expire in a test.
+// Register adds a consumer whose events are dead after one attempt, and whose leases never expire in a test. A
+// configuration file has declared it, so a run until empty does not wait for the outbox events of other tests.
 func Register(ctx context.Context, pool *pgxpool.Pool) (consumer string) {
 	consumer = rand.Text()
 	expect.Must(pool.Exec(ctx, "INSERT INTO postbox.queue_consumer VALUES ($1, 1, 0, 0, 3600000, true)", consumer))
 	expect.Must(pool.Exec(ctx, "INSERT INTO postbox.queue_receiver (consumer) VALUES ($1)", consumer))
+
+	expect.Must(pool.Exec(ctx, `
+		INSERT INTO postbox.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+		VALUES ($1, gen_random_uuid(), 'file', '{}', 0, 0, 0)`, consumer))
 	return consumer
 }
 

@@ -18,10 +18,13 @@ func CheckTestRelay[Tx any](t *testing.T, pb *postbox.Client[Tx], tx Tx, publish
 		return postbox.Event{Type: eventType, AggregateType: "order", AggregateID: "📦", Delay: delay, JSON: "é"}
 	}
 
+	yesterday := time.Now().AddDate(0, 0, -1)
+
 	var mails []string
 	mail := pb.NewConsumer("mail", nil)
 	mail.HandleOtherWithoutTransaction(func(ctx context.Context, m *postbox.Message) error {
 		expect.Equal(t, m.AggregateID+string(m.Payload), `📦"é"`)
+		expect.Equal(t, m.PublishedAt.After(yesterday) && !m.IsBackfill, true)
 		mails = append(mails, m.Type+postbox.CorrelationID(ctx))
 		return nil
 	})
