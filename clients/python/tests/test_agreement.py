@@ -139,6 +139,7 @@ def test_the_helpers_and_production_agree(case, app, queue):
 
     assert fails(app, lambda tx: (app.execute(tx, "SELECT 1"), handle(consumer, tx, RAW))) == must_fail
     queue.db.execute("DELETE FROM effect")
+    queue.db.execute("DELETE FROM postbox.outbox")  # the run would wait for a relay to deliver these events
 
     queue.send()
     consumer.run(until_empty=True)
