@@ -39,6 +39,7 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   tenant?: boolean;
   own_session?: boolean;
   rate?: string;
+  order?: library.ConsumerOptions["order"];
   until_empty?: boolean;
   middleware?: boolean;
   without_transaction?: boolean;
@@ -82,13 +83,14 @@ function createConsumer(name: string, options?: library.ConsumerOptions): librar
     });
 }
 
-async function work(request: Request): Promise<void> {
+async function work(request: Request): Promise<string | undefined> {
   const toMs = (seconds: number | undefined): number | undefined => seconds && Math.round(seconds * 1000);
   const consumer = createConsumer(request.consumer, {
     concurrency: request.concurrency,
     batch: request.batch,
     ownSession: request.own_session,
     rate: request.rate,
+    order: request.order,
     timeoutMs: request.timeout_s === 0 ? Infinity : toMs(request.timeout_s),
     statementTimeoutMs: toMs(request.statement_timeout_s),
     warnAfterMs: toMs(request.warn_after_s),
@@ -104,13 +106,15 @@ async function work(request: Request): Promise<void> {
     });
   }
 
-  const running = tenants.run("run", () => (request.until_empty ? consumer.runUntilEmpty(stop) : consumer.run(stop)));
+  if (request.until_empty) return tenants.run("run", () => consumer.runUntilEmpty(stop));
+
+  const running = tenants.run("run", () => consumer.run(stop));
   const ended = running.catch((error: unknown) => {
     console.error(error);
     process.exit(1);
   });
   workers.push(ended);
-  if (request.until_empty) await ended;
+  return undefined;
 }
 
 async function runStep(tx: unknown, step: Step): Promise<unknown> {

@@ -4,7 +4,15 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { once } from "node:events";
 import { existsSync } from "node:fs";
 import { setTimeout as delay } from "node:timers/promises";
-import { cancellationSignal, parseJson, PermanentError, type QueuedEvent, TryLater } from "postbox";
+import {
+  cancellationSignal,
+  outsideTransaction,
+  parseJson,
+  PauseConsumer,
+  PermanentError,
+  type QueuedEvent,
+  TryLater,
+} from "postbox";
 import type { Connected } from "./adapters.mjs";
 
 const LATE_MS = 300;
@@ -18,6 +26,11 @@ export async function runScript<Tx>(db: Connected<Tx>, tx: Tx, event: QueuedEven
 
     if (verb === "tenant") await switchTenant(db, tx, event, words.join(" "));
     else if (verb === "later") throw new TryLater(Number(words[0]) * 1000);
+    else if (verb === "pause") throw pause(words);
+    else if (verb === "describe")
+      await db.effect(tx, event.eventId, `${event.publishedAt.getTime()} ${event.isBackfill}`);
+    else if (verb === "publish") await forward(db, tx, words.join(" "));
+    else if (verb === "elsewhere") await forwardElsewhere(db, words.join(" "));
     else if (verb !== "first") await runCommand(db, tx, verb, async (handle) => await db.sql(handle, words.join(" ")));
     else if (event.attempts > 0) return;
   }
@@ -30,9 +43,23 @@ export async function runCall(event: QueuedEvent): Promise<void> {
     const [verb = "", ...words] = command.split(" ");
 
     if (verb === "until") await untilExists(words.join(" "));
+    else if (verb === "pause") throw pause(words);
     else if (verb !== "first") await misbehave(verb);
     else if (event.attempts > 0) return;
   }
+}
+
+function pause([seconds]: string[]): Error {
+  return new PauseConsumer(Number(seconds) * 1000, "it is down");
+}
+
+async function forward<Tx>({ postbox }: Connected<Tx>, tx: Tx, aggregateId: string): Promise<void> {
+  const aggregateSeq = await postbox.nextSeq(tx, "script", aggregateId);
+  await postbox.publish(tx, { aggregateType: "script", aggregateId, eventType: "forwarded", aggregateSeq });
+}
+
+function forwardElsewhere<Tx>(db: Connected<Tx>, aggregateId: string): Promise<void> {
+  return outsideTransaction(() => db.transaction((separate) => forward(db, separate, aggregateId)));
 }
 
 /** Sets the tenant before the handler's first wait, when `enterWith` also changes the context of the handler's caller. */

@@ -11,6 +11,8 @@ export {
   InvalidIdError,
   NotInstalledError,
   NotInTransactionError,
+  ObstacleError,
+  PauseConsumer,
   PayloadTooLargeError,
   PermanentError,
   PostboxError,

@@ -67,7 +67,7 @@ export class TestRelay<Tx> {
       const rows = await this.#read(afterId);
       if (rows.length === 0) return events;
 
-      for (const { id, event, progress } of rows) {
+      for (const { id, event, createdAt, progress } of rows) {
         afterId = id;
         if (progress.isDelivered || progress.dueAtMs > this.#nowMs) continue;
 
@@ -75,7 +75,7 @@ export class TestRelay<Tx> {
           throw new PostboxError(`more than ${EVENTS_MAX} events; hint: look for a cycle with ${event.eventType}`);
         }
 
-        await this.#deliver(event);
+        await this.#deliver(event, createdAt);
         progress.isDelivered = true;
         events.push(event);
       }
@@ -100,12 +100,13 @@ export class TestRelay<Tx> {
     });
   }
 
-  async #deliver({ destination, ...message }: PublishedEvent): Promise<void> {
+  async #deliver({ destination, ...message }: PublishedEvent, publishedAt: Date): Promise<void> {
     for (const [consumer, inbox] of this.#inboxes) {
       const attempts = inbox.get(message.eventId) ?? 0;
       if (attempts === "applied" || !consumer.handlers.takesType(message)) continue;
 
-      const event = { ...message, topic: destination ?? message.aggregateType, attempts };
+      const topic = destination ?? message.aggregateType;
+      const event = { ...message, topic, attempts, publishedAt, isBackfill: false };
       inbox.set(event.eventId, attempts + 1);
 
       if (consumer.handlers.needsTransaction(event)) {

@@ -36,6 +36,8 @@ export async function handle<Tx>(consumer: Consumer<Tx>, tx: NoInfer<Tx>, event:
     payload: row.json === undefined ? (row.binary ?? null) : Buffer.from(row.json),
     topic: row.destination ?? row.aggregateType,
     attempts: 0,
+    publishedAt: new Date(),
+    isBackfill: false,
   };
 
   const { store, handlers } = consumer;

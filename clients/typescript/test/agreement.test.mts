@@ -80,6 +80,8 @@ for (const { title, sent, handler = succeed, timeoutMs, failure } of CASES) {
     const consumer: Consumer<ClientBase> = postbox.consumer(name, options).on(OrderPlaced, handler);
     const expect = (run: Promise<unknown>): Promise<unknown> => (failure ? assert.rejects(run, failure) : run);
 
+    // A run until empty would wait for a relay to deliver the events of earlier cases.
+    await pool.query("DELETE FROM postbox.outbox");
     await queueOrder(name, "1", [queued]);
     await consumer.runUntilEmpty();
     assert.match(await outcome(name), failure ?? /^applied$/);

@@ -143,10 +143,13 @@ for (const [size, expected] of [
 
       return own.consumer(name, options).on("order.placed", 1, async (tx) => {
         concurrencies.add(await concurrencyOf(name));
-        await own.publish(tx, event({ aggregateId: `pool of ${size}` }));
+
+        // A run until empty waits for a relay to deliver the events that are due.
+        await own.publish(tx, event({ aggregateId: `pool of ${size}`, delayMs: 3_600_000 }));
       });
     }
 
+    await pool.query("DELETE FROM postbox.outbox");
     await (await consumerWithOrders()).runUntilEmpty();
     assert.deepEqual([...concurrencies], [expected]);
 

@@ -49,8 +49,17 @@ const THREE_FAILURES = `
 
   CREATE TRIGGER conflict BEFORE INSERT ON postbox.queue_declaration
   FOR EACH ROW EXECUTE FUNCTION conflict()`;
+const ONLY_AN_ERROR = `
+  DROP PROCEDURE postbox.dispatch_leases;
 
-const MIGRATION_NEEDED = /missing or older than this library.*hint: run `postbox migrate`.*"Upgrading from 0.6.0"/;
+  CREATE PROCEDURE postbox.dispatch_leases(text, text, text, integer, text, integer, integer, text,
+    INOUT events text DEFAULT NULL, INOUT status text DEFAULT NULL)
+  LANGUAGE sql AS $$
+    SELECT '[]', '{"lost": [], "is_drained": true, "lease_ms": 1000,
+      "warnings": [{"code": "lost", "subject": "", "text": "it is lost", "level": "error"}]}'
+  $$`;
+
+const MIGRATION_NEEDED = /missing or older than this library.*hint: run `postbox migrate`.*"Upgrading from 0.7.0"/;
 
 /** A new queue, for the consumer `mail`. */
 interface Mail {
@@ -176,6 +185,7 @@ for (const { name, host, open, call, routine } of [
       backoff_max_ms: 9000,
       dead_blocks: false,
       rate: "3000/m",
+      order: "arrival",
       timeout_ms: 60_000,
     });
   });
@@ -184,6 +194,7 @@ for (const { name, host, open, call, routine } of [
     await consumer().on("order.paid", 1, succeed).fallback(succeed).runUntilEmpty(deadline());
     assert.deepEqual(optionsOf(await sql("SELECT options FROM @queue_declaration")), {
       event_types: null,
+      order: "arrival",
       timeout_ms: 60_000,
     });
   });
@@ -192,6 +203,7 @@ for (const { name, host, open, call, routine } of [
     await consumer({ timeoutMs: 2_000_000_001 }).fallback(succeed).runUntilEmpty(deadline());
     assert.deepEqual(optionsOf(await sql("SELECT options FROM @queue_declaration")), {
       event_types: null,
+      order: "arrival",
       timeout_ms: 0,
     });
   });
@@ -214,7 +226,7 @@ for (const { name, host, open, call, routine } of [
   });
 
   check("on an older queue, running until empty takes nothing and names the step", async ({ sql, consumer }) => {
-    await sql(`${placeAndPay}; DROP ${routine} @declare_worker`);
+    await sql(`${placeAndPay}; DROP ${routine} @join_queue`);
 
     const run = consumer().fallback(succeed).runUntilEmpty(deadline());
     await assert.rejects(run, { name: "NotInstalledError", message: MIGRATION_NEEDED });
@@ -268,6 +280,21 @@ postgres.test("conflicts and outages are retried", async (t) => {
     .fallback(succeed)
     .runUntilEmpty(deadline());
   assert.equal(await sql("SELECT last_value FROM calls"), "4");
+});
+
+postgres.test("a warning with the level error is logged as an error", async (t) => {
+  const log = t.mock.method(console, "error", () => undefined);
+  const { sql, consumer } = await onPostgres(t);
+  await sql(ONLY_AN_ERROR);
+
+  await consumer().fallback(succeed).runUntilEmpty(deadline());
+  assert.deepEqual(log.mock.calls[0]?.arguments, ["postbox: consumer mail: it is lost [lost]"]);
+
+  const errors: string[] = [];
+  await consumer({ onError: (error) => errors.push(String(error)) })
+    .fallback(succeed)
+    .runUntilEmpty(deadline());
+  assert.deepEqual(errors, ["PostboxError: it is lost [lost]"]);
 });
 
 postgres.test("each ORM commits its declaration", async (t) => {

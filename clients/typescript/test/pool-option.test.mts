@@ -75,11 +75,11 @@ function testOrm<Tx>(name: string, open: (pool: Pool) => Orm<Tx>): void {
     const postbox = orm.createPostbox();
     const id = await consumerWithEvent();
 
-    await orm.transaction((tx) => postbox.publish(tx, event({ aggregateId: id })));
-    assert.equal(await committed(id), 1);
-
     await postbox.consumer(id, QUIET).fallbackWithoutTransaction(succeed).runUntilEmpty();
     assert.equal(await outcome(id), "applied");
+
+    await orm.transaction((tx) => postbox.publish(tx, event({ aggregateId: id })));
+    assert.equal(await committed(id), 1);
   });
 
   test(`${name}: the test helpers need the pool, except with a mock`, async (t) => {

@@ -3,10 +3,15 @@
 import { randomUUID } from "node:crypto";
 import { pool } from "./support.mjs";
 
-/** Declares a consumer with three attempts, as a migration would, and queues one event. The event's id is the consumer's name. */
+/**
+ * Declares a consumer with three attempts, as a migration would, and queues one event. The event's id is the consumer's
+ * name. It also empties the outbox, because a run until empty would wait for a relay to deliver earlier tests' events.
+ */
 export async function consumerWithEvent(): Promise<string> {
   const id = randomUUID();
   await pool.query(`
+    DELETE FROM postbox.outbox;
+
     SELECT postbox.declare_consumer('${id}',
       '{"attempts_max": 3, "lease_ms": 3600000, "backoff_ms": 1, "backoff_max_ms": 1}');
 

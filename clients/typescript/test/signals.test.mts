@@ -2,7 +2,6 @@
 
 import assert from "node:assert/strict";
 import { type ChildProcess, spawn } from "node:child_process";
-import { randomUUID } from "node:crypto";
 import type { TestContext } from "node:test";
 import { fileURLToPath } from "node:url";
 import { consumerWithEvent, outcome } from "./queue.mjs";
@@ -95,7 +94,7 @@ for (const kind of ["with its own abort signal", "in a thread"]) {
 test("a consumer that has ended leaves no listener behind", async () => {
   const listeners = (): unknown[] => [process.listeners("SIGTERM"), process.listeners("SIGINT")];
   const before = listeners();
-  const consumer = postbox.consumer(randomUUID());
+  const consumer = postbox.consumer(await consumerWithEvent());
 
   await assert.rejects(consumer.run(), /no handler/);
   await consumer.fallback(() => Promise.resolve()).runUntilEmpty();

@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
 import type { ClientBase } from "pg";
-import type { Message } from "postbox";
+import { type Message, PauseConsumer, type QueuedEvent } from "postbox";
 import { transaction } from "postbox/pg";
 import { handle, TestRelay } from "postbox/testing";
 import { committed, event, pool, postbox, postgresTest as test } from "./support.mjs";
@@ -81,6 +81,24 @@ test("a handler's error is undone and retried, in a transaction and after commit
   await check();
   assert.equal(await committed(order.aggregateId), 2);
 });
+
+test("the test relay throws a pause, and gives an event the outbox's time", () =>
+  rolledBack(async (tx) => {
+    const received: QueuedEvent[] = [];
+    const mail = postbox.consumer("mail").fallbackWithoutTransaction((one) => {
+      return received.push(one) === 1 ? Promise.reject(new PauseConsumer(HOUR_MS)) : Promise.resolve();
+    });
+    const relay = await TestRelay.start([mail], tx);
+    await tx.query(`
+      INSERT INTO postbox.outbox (aggregate_type, aggregate_id, event_type, created_at)
+      VALUES ('order', '1', 'order.placed', '2024-05-06 09:08:09.123999+02')`);
+
+    await assert.rejects(relay.drain(), PauseConsumer);
+    await relay.drain();
+
+    assert.deepEqual(received[1]?.publishedAt, new Date("2024-05-06T07:08:09.123Z"));
+    assert.equal(received[1].isBackfill, false);
+  }));
 
 test("a delay counts from the test relay's clock", () =>
   rolledBack(async (tx) => {

@@ -152,7 +152,7 @@ test("with pg, an event takes one round trip to begin and one to finish", async 
   await postbox.consumer(id, { listen: false }).fallback(succeed).runUntilEmpty();
 
   const texts = query.mock.calls.map((call) => call.arguments[0]);
-  assert.equal(texts.filter((text) => !/declare_worker|dispatch|leave_queue/.test(text)).length, 2);
+  assert.equal(texts.filter((text) => !/join_queue|dispatch|leave_queue/.test(text)).length, 2);
 });
 
 test("middleware can neither hide a handler's failure nor run the handler twice", async () => {

@@ -53,8 +53,16 @@ export class BadSignatureError extends PostboxError {
 }
 
 /**
- * Throw this in a handler to try the event again later without using an attempt, for example while a service that the
- * handler calls is down. The other events of a batch then run alone, and do not wait.
+ * `runUntilEmpty` cannot apply the events that were committed before it began, for example because no relay runs. The
+ * message names the cause, and has a hint.
+ */
+export class ObstacleError extends PostboxError {
+  override name = "ObstacleError";
+}
+
+/**
+ * Throw this in a handler to try the event again later without using an attempt. Only this event and its aggregate's
+ * later events wait. To make all of the consumer's events wait, throw {@link PauseConsumer}.
  */
 export class TryLater extends Error {
   override name = "TryLater";
@@ -63,9 +71,32 @@ export class TryLater extends Error {
 
   constructor(delayMs: number, reason = "the handler asked to try later", options?: ErrorOptions) {
     super(reason, options);
-    if (!(delayMs >= 0)) throw new RangeError(`delayMs is ${delayMs}, but must be 0 or more`);
-    this.delayMs = delayMs;
+    this.delayMs = checkDelay(delayMs);
   }
+}
+
+/**
+ * Throw this in a handler if no event can succeed for a while, for example because a service is down or its quota is
+ * used up. No worker of the consumer starts an event until the delay has passed, or until `postbox resume NAME`. The
+ * event uses no attempt, and handlers that already run finish. Operators read the reason in `postbox status`.
+ *
+ * @example
+ * if (response.status === 429) throw new PauseConsumer(60_000, "the mail service's quota is used up");
+ */
+export class PauseConsumer extends Error {
+  override name = "PauseConsumer";
+  /** The delay in milliseconds. The worker limits it to 30 days. */
+  readonly delayMs: number;
+
+  constructor(delayMs: number, reason = "a handler asked for a pause", options?: ErrorOptions) {
+    super(reason, options);
+    this.delayMs = checkDelay(delayMs);
+  }
+}
+
+function checkDelay(delayMs: number): number {
+  if (delayMs >= 0) return delayMs;
+  throw new RangeError(`delayMs is ${delayMs}, but must be 0 or more`);
 }
 
 /**

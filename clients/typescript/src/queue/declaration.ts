@@ -1,4 +1,4 @@
-// The options of the SQL routine `declare_worker`. The database validates them.
+// The options of the SQL routine `join_queue`. The database validates them.
 
 import { randomUUID } from "node:crypto";
 
@@ -22,6 +22,7 @@ export interface Declaration {
   eventTypes: string[] | null;
   retry: RetryPolicy;
   rate: string | undefined;
+  order: string | undefined;
   timeoutMs: number;
 }
 
@@ -31,7 +32,7 @@ const TIMEOUT_MS_MAX = 2_000_000_000;
 /** Shows the database that one program has several consumers, of which none is another's new name. */
 const PROCESS = randomUUID();
 
-export function declarationJson({ eventTypes, retry, rate, timeoutMs }: Declaration, worker: string): string {
+export function declarationJson({ eventTypes, retry, rate, order, timeoutMs }: Declaration, worker: string): string {
   return JSON.stringify({
     worker,
     process: PROCESS,
@@ -42,5 +43,6 @@ export function declarationJson({ eventTypes, retry, rate, timeoutMs }: Declarat
     backoff_max_ms: retry.backoffMaxMs,
     dead_blocks: retry.deadBlocks,
     rate,
+    order,
   });
 }

@@ -22,7 +22,7 @@ export function postgresProtocol<Tx>(adapter: Adapter<Tx>, schema: Statement): P
 
     session: () => new PostgresSession(adapter),
     // Prisma cannot read the type `void`.
-    declare: (consumer, options) => sql`SELECT ${schema}.declare_worker(${consumer}::text, ${options}::text) IS NULL`,
+    declare: (consumer, options) => sql`SELECT ${schema}.join_queue(${consumer}::text, ${options}::text) IS NULL`,
     migrationHint: "run `postbox migrate`",
     begin: (lease) => [sql`SELECT ${schema}.begin_lease(${lease})`, SAVEPOINT],
     finish: (lease) => [RESTORE_ROLE, sql`SELECT ${schema}.finish_lease(${lease}) AS is_intact`],

@@ -2,7 +2,7 @@
 
 import type { Message } from "../core/event.js";
 import type { Lender } from "../session/beside.js";
-import type { Result, Session } from "../session/session.js";
+import { isTrue, type Result, type Session } from "../session/session.js";
 import type { Subscription } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
 import type { QueuedEvent } from "../sql/store.js";
@@ -11,6 +11,8 @@ import type { QueuedEvent } from "../sql/store.js";
 export interface Lease {
   id: string;
   events: [QueuedEvent, ...QueuedEvent[]];
+  /** The events that a rebuild delivers again. They repeat only the handler's own writes. */
+  repeats: Set<QueuedEvent>;
 }
 
 /** What a worker tells `dispatch_leases`, whose comment explains each value. */
@@ -31,6 +33,10 @@ export interface Reply {
   leaseMs: number;
   /** For how long a worker that listens has no reason to call, unless it is notified or a lease ends without a commit. */
   waitMs?: number | undefined;
+  /** The reason of a handler's pause, while that pause lasts. */
+  paused?: string | undefined;
+  /** Why a run until empty cannot apply the events that were committed before it began. */
+  obstacle?: string | undefined;
   /** All of the database's present warnings. Only some replies list them. */
   warnings?: Warning[] | undefined;
 }
@@ -40,12 +46,14 @@ export interface Warning {
   code: string;
   subject: string;
   text: string;
+  /** `error` marks a warning that belongs in the log of errors. */
+  level?: string;
 }
 
 /** The arguments of `fail_lease`, whose comment explains each kind. */
 export interface Ending {
-  kind: "not_begun" | "ended" | "later" | "stale" | "permanent" | "unhandled" | "error" | "external";
-  /** The SQLSTATE, or empty. For the kind `later`, it is the id of the event that has asked for the delay. */
+  kind: "not_begun" | "ended" | "later" | "pause" | "stale" | "permanent" | "unhandled" | "error" | "external";
+  /** The SQLSTATE, or empty. For the kinds `later` and `pause`, it is the id of the event that asks for the delay. */
   code: string;
   number: number;
   reason: string;
@@ -72,7 +80,7 @@ export interface Protocol<Tx, Own extends Session<Tx> = Session<Tx>> {
   /** Fails if the schema belongs to another installation. Only the default schema on MySQL needs that check. */
   checkOwner?(consumer: string): Statement | undefined;
   declare(consumer: string, options: string): Statement;
-  /** What to do if the routine `declare_worker` cannot be found. */
+  /** What to do if the routine `join_queue` cannot be found. */
   readonly migrationHint: string;
   /** Ends the transactions of frozen workers, on a server whose `dispatch_leases` cannot do that. */
   endFrozen?(consumer: string): Statement;
@@ -98,16 +106,29 @@ export function toLeases(rows: readonly LeasedRow[]): Lease[] {
   const leases: Lease[] = [];
   for (const row of rows) {
     const id = String(row.lease);
-    const last = leases.at(-1);
+    const event = toEvent(row);
+    let lease = leases.at(-1);
 
-    if (last?.id === id) last.events.push(toEvent(row));
-    else leases.push({ id, events: [toEvent(row)] });
+    if (lease?.id === id) {
+      lease.events.push(event);
+    } else {
+      lease = { id, events: [event], repeats: new Set() };
+      leases.push(lease);
+    }
+
+    if (isTrue(row.is_repeat)) lease.repeats.add(event);
   }
   return leases;
 }
 
 function toEvent(row: LeasedRow): QueuedEvent {
-  return { ...toMessage(row), topic: String(row.topic), attempts: Number(row.attempts) };
+  return {
+    ...toMessage(row),
+    topic: String(row.topic),
+    attempts: Number(row.attempts),
+    publishedAt: new Date(String(row.published_at)),
+    isBackfill: isTrue(row.is_backfill),
+  };
 }
 
 export function toMessage(row: LeasedRow): Message {

@@ -3,7 +3,6 @@
 import { randomUUID } from "node:crypto";
 import { within } from "../core/deadline.js";
 import { NotInstalledError, PostboxError } from "../core/errors.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { isTrue, type Result, type Session } from "../session/session.js";
 import { describe, errno, sqlstate, translate } from "../sql/failure.js";
 import { explainOwnerCheck, lacksOwnerCheck, OwnerUnknownError } from "../sql/owner.js";
@@ -35,6 +34,8 @@ interface Status {
   is_drained: boolean;
   lease_ms: number;
   wait_ms?: number;
+  paused?: string;
+  obstacle?: string;
   warnings?: Reply["warnings"];
 }
 
@@ -50,7 +51,7 @@ export class Queue<Tx> {
     this.#settings = settings;
   }
 
-  /** Only a queue that this library can work on has the routine `declare_worker`, so this call also checks the queue. */
+  /** Only a queue that this library can work on has the routine `join_queue`, so this call also checks the queue. */
   async declare(declaration: Declaration): Promise<void> {
     const options = declarationJson(declaration, this.#worker);
 
@@ -66,7 +67,7 @@ export class Queue<Tx> {
       const cause = error instanceof NotInstalledError ? error.cause : error;
       const message =
         `the queue is missing or older than this library (${describe(cause)}); ` +
-        `hint: ${this.#protocol.migrationHint}, and ${UPGRADE_POINTER}`;
+        `hint: ${this.#protocol.migrationHint}, and see "Upgrading from 0.7.0" in the changelog`;
       throw new MigrationNeededError(message, { code, cause });
     }
   }
@@ -109,9 +110,17 @@ export class Queue<Tx> {
 
     const result = await this.#call(statement);
     const status = JSON.parse(String(result[0]?.status)) as Status;
-    const leases = toLeases(this.#protocol.leasedRows(result));
-    const { lost, warnings } = status;
-    return { leases, lost, isDrained: status.is_drained, leaseMs: status.lease_ms, waitMs: status.wait_ms, warnings };
+
+    return {
+      leases: toLeases(this.#protocol.leasedRows(result)),
+      lost: status.lost,
+      isDrained: status.is_drained,
+      leaseMs: status.lease_ms,
+      waitMs: status.wait_ms,
+      paused: status.paused,
+      obstacle: status.obstacle,
+      warnings: status.warnings,
+    };
   }
 
   begin(session: Session<Tx>, lease: Lease): Promise<Tx> {

@@ -7,6 +7,9 @@ import { warnOnConsole } from "../core/warnings.js";
 export type Method = (...args: unknown[]) => unknown;
 
 export class Lifetime {
+  /** Whether the running handler repeats its event for a rebuild. A batch can mix repeats and first deliveries. */
+  isRepeat = false;
+
   #failure: Error | undefined;
   #warn = warnOnConsole;
   #hasWarnedLate = false;

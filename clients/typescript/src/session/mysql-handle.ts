@@ -8,6 +8,20 @@ import { guardCalls, type Lifetime, type Method, overlay } from "./lifetime.js";
 import { checkLevel, levelSetBy } from "./mysql-isolation.js";
 import { overlapped } from "./nesting.js";
 
+/** The key is a handle's member `connection`, which an application's or a tracer's wrapper of the handle also has. */
+const lifetimes = new WeakMap<object, Lifetime>();
+
+/** Whether `tx` is the transaction of a running handler that repeats its event. */
+export function isInRepeat(tx: Connection): boolean {
+  const lifetime = lifetimes.get(coreOf(tx));
+  return lifetime !== undefined && lifetime.isRepeat && !lifetime.isOver;
+}
+
+/** A connection of mysql2/promise wraps one that takes callbacks. */
+function coreOf(connection: Connection): object {
+  return (connection as unknown as { connection: object }).connection;
+}
+
 export class MysqlHandle<Tx extends Connection> {
   readonly tx: Tx;
   /** The error with which the server has rolled the transaction back. All later statements fail with it. */
@@ -46,8 +60,10 @@ export class MysqlHandle<Tx extends Connection> {
       // The pool must not lend the connection out before its transaction has ended.
       release: () => undefined,
       end: () => Promise.resolve(),
-      connection: guardCalls((connection as unknown as { connection: object }).connection, lifetime),
+      connection: guardCalls(coreOf(connection), lifetime),
     };
+
+    lifetimes.set(members.connection, lifetime);
     this.tx = overlay(connection, members, () => {
       lifetime.check();
     });

@@ -9,7 +9,7 @@ import { UPGRADE_POINTER } from "../core/removed.js";
 import { checkSize, contentTypeOf, type Row } from "../core/row.js";
 import { mysqlProtocol } from "../queue/mysql.js";
 import { type LeasedRow, type Protocol, toMessage } from "../queue/protocol.js";
-import { MysqlHandle } from "../session/mysql-handle.js";
+import { isInRepeat, MysqlHandle } from "../session/mysql-handle.js";
 import type { Rehearsal } from "../session/rehearsal.js";
 import { describe, errno, notInTransaction, sqlstate, translate, type SchemaPart } from "./failure.js";
 import { AUTOCOMMIT, bytes, execute, IN_TRANSACTION, integer, text } from "./mysql-wire.js";
@@ -42,6 +42,9 @@ export class MysqlStore implements Store<Connection> {
       checkSize(row, this.#payloadBytesMax);
       checkLengths(row);
     }
+
+    // The event's first delivery has already published these events.
+    if (isInRepeat(tx)) return rows.map((row) => row.eventId ?? uuid7());
 
     await this.#checkOwner(tx);
     await this.#lockAggregates(tx, rows);
@@ -130,9 +133,11 @@ export class MysqlStore implements Store<Connection> {
 
   async nextSeq(tx: Connection, aggregateType: string, aggregateId: string): Promise<bigint> {
     checkTransaction(tx);
+    const key = aggregateKey(aggregateName(aggregateType, aggregateId));
+    if (isInRepeat(tx)) return this.#peekSeq(tx, key);
+
     await this.#checkOwner(tx);
 
-    const key = aggregateKey(aggregateName(aggregateType, aggregateId));
     const draw = sql`
       INSERT INTO ${this.#schema}.outbox_sequence (aggregate_key, drawn) VALUES (${key}, 1)
       ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1`;
@@ -140,6 +145,15 @@ export class MysqlStore implements Store<Connection> {
     const read = sql`
       SELECT CAST(drawn AS CHAR) AS value FROM ${this.#schema}.outbox_sequence WHERE aggregate_key = ${key} FOR UPDATE`;
     return BigInt(valueOf(await run(tx, "outbox", read)));
+  }
+
+  /** Returns the aggregate's next number without drawing it. */
+  async #peekSeq(tx: Connection, key: Statement): Promise<bigint> {
+    const peek = sql`
+      SELECT CAST(coalesce(max(greatest(drawn, coalesce(published, 0))), 0) + 1 AS CHAR) AS value
+      FROM ${this.#schema}.outbox_sequence
+      WHERE aggregate_key = ${key}`;
+    return BigInt(valueOf(await run(tx, "outbox", peek)));
   }
 
   async accept(tx: Connection, consumer: string, eventId: string): Promise<boolean> {
@@ -174,7 +188,8 @@ export class MysqlStore implements Store<Connection> {
         CAST(aggregate_type AS BINARY) AS aggregate_type, CAST(aggregate_id AS BINARY) AS aggregate_id,
         CAST(content_type AS BINARY) AS content_type, CAST(headers AS BINARY) AS headers,
         CAST(destination AS BINARY) AS destination, coalesce(CAST(payload AS BINARY), payload_binary) AS payload,
-        timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us
+        timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us,
+        timestampdiff(MICROSECOND, '1970-01-01 00:00:00', created_at) DIV 1000 AS created_at_ms
       FROM ${this.#schema}.outbox
       WHERE id > ${integer(BigInt(id))}
       ORDER BY id`;
@@ -183,6 +198,7 @@ export class MysqlStore implements Store<Connection> {
     return rows.map((row) => ({
       id: String(row.id),
       delayMs: Math.max(Number(row.delay_us) / 1000, 0),
+      createdAt: new Date(Number(row.created_at_ms)),
       event: { ...toMessage(row), destination: row.destination?.toString() ?? null },
     }));
   }

@@ -46,7 +46,8 @@ export interface Adapter<Tx> {
 }
 
 /** An `OutboxRow` as JSON holds it. */
-type Wire = Omit<OutboxRow, "event"> &
+type Wire = Omit<OutboxRow, "event" | "createdAt"> &
+  Record<"createdAtMs", number> &
   Omit<PublishedEvent, "aggregateSeq" | "payload"> &
   Record<"aggregateSeq" | "payload", string | null>;
 
@@ -165,6 +166,7 @@ export class PostgresStore<Tx> implements Store<Tx> {
         'aggregateType', aggregate_type, 'aggregateId', aggregate_id, 'aggregateSeq', aggregate_seq::text,
         'schemaVersion', schema_version, 'contentType', content_type, 'destination', destination,
         'delayMs', 1000 * greatest(extract(epoch FROM available_at) - extract(epoch FROM clock_timestamp()), 0),
+        'createdAtMs', floor(1000 * extract(epoch FROM created_at)),
         'headers', (SELECT coalesce(json_object_agg(h.key, h.value), '{}') FROM jsonb_each_text(headers::jsonb) h
                     WHERE h.value IS NOT NULL),
         'payload', encode(coalesce(convert_to(payload::text, 'UTF8'), payload_binary), 'base64'))::text AS value
@@ -233,11 +235,11 @@ function valueOf(row: Rows[number] | undefined): string {
 }
 
 function outboxRowOf(row: Rows[number]): OutboxRow {
-  const { id, delayMs, ...wire } = JSON.parse(valueOf(row)) as Wire;
+  const { id, delayMs, createdAtMs, ...wire } = JSON.parse(valueOf(row)) as Wire;
   const event = {
     ...wire,
     aggregateSeq: wire.aggregateSeq === null ? null : BigInt(wire.aggregateSeq),
     payload: wire.payload === null ? null : Buffer.from(wire.payload, "base64"),
   };
-  return { id, delayMs, event };
+  return { id, delayMs, createdAt: new Date(createdAtMs), event };
 }

@@ -24,6 +24,10 @@ export interface QueuedEvent extends Message {
   readonly topic: string;
   /** The number of earlier attempts that failed. */
   readonly attempts: number;
+  /** When the event was written to the outbox. For a broker's message, it is the message's time, or else its arrival. */
+  readonly publishedAt: Date;
+  /** Whether the event comes from a backfill, such as `postbox consumers add NAME --since TIME`, or from a rebuild. */
+  readonly isBackfill: boolean;
 }
 
 /** An event read back from the outbox. */
@@ -36,6 +40,7 @@ export interface OutboxRow {
   id: string;
   /** What is left of the event's delay, on the database's clock. */
   delayMs: number;
+  createdAt: Date;
   event: PublishedEvent;
 }
 

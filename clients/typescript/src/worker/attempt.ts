@@ -8,8 +8,8 @@ import type { Lifetime } from "../session/lifetime.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, type Session } from "../session/session.js";
 import { describe, framesOf, sqlstate, translate } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
-import type { Settled } from "./held.js";
-import { endingOf, type Failure, isFatal } from "./outcome.js";
+import type { Held, Settled } from "./held.js";
+import { asksForPause, endingOf, type Failure, isFatal } from "./outcome.js";
 import { PAUSE_MS_MIN, RECONNECT_MS_MAX, type Run } from "./run.js";
 import { shutdownReason } from "./watchdog.js";
 
@@ -18,26 +18,33 @@ type Handled =
 
 export class Attempt<Tx> {
   readonly #run: Run<Tx>;
+  readonly #held: Held;
   readonly #lease: Lease;
   readonly #hasTransaction: boolean;
   readonly #cancellation = new AbortController();
   /** The event whose handler started last. */
   #event: QueuedEvent | undefined;
 
-  constructor(run: Run<Tx>, lease: Lease) {
+  constructor(run: Run<Tx>, held: Held, lease: Lease) {
     this.#run = run;
+    this.#held = held;
     this.#lease = lease;
     this.#hasTransaction = run.handlers.needsTransaction(lease.events[0]);
   }
 
-  /** Resolves when the lease has succeeded or failed, whether or not its handler ever returns. */
-  async apply(): Promise<Failure | undefined> {
+  /**
+   * Resolves when the lease has succeeded or failed, whether or not its handler ever returns. The lease is withdrawn if
+   * the consumer is paused while the lease waits for a connection.
+   */
+  async apply(): Promise<Failure | "withdrawn" | undefined> {
     if (!this.#hasTransaction) return this.#applyWithoutTransaction();
 
+    const { generation } = this.#held;
     const turns = await this.#run.takeTurn();
     if (!turns) return { error: shutdownReason(), transaction: "not begun" };
 
     try {
+      if (generation !== this.#held.generation) return "withdrawn";
       return await this.#run.queue.withSession((session) => this.#applyIn(session));
     } finally {
       turns.giveBack();
@@ -45,6 +52,9 @@ export class Attempt<Tx> {
   }
 
   async #applyWithoutTransaction(): Promise<Failure | undefined> {
+    // No rebuild can undo an external call, so a repeat does not make the call again.
+    if (this.#lease.repeats.has(this.#lease.events[0])) return undefined;
+
     if (!this.#run.watchdog.areLeasesSafe) {
       return { error: new PostboxError("no heartbeat has renewed the lease"), transaction: "not begun" };
     }
@@ -112,9 +122,12 @@ export class Attempt<Tx> {
       if (lifetime?.isOver || lifetime?.failure) break;
 
       this.#event = event;
+      if (lifetime) lifetime.isRepeat = this.#lease.repeats.has(event);
+
       try {
         await inStartContext(() => handlers.run(event, this.#cancellation, tx, lifetime));
       } catch (error) {
+        if (asksForPause(error) && !this.#cancellation.signal.aborted) this.#held.pauseFor(this.#lease);
         return { state: "failed", error, eventId: event.eventId };
       }
     }
@@ -160,7 +173,7 @@ export class Attempt<Tx> {
     const run = this.#run;
     const ending = endingOf(failure);
     const failedAt = performance.now();
-    let mayLog = ending.kind !== "not_begun" && ending.kind !== "later";
+    let mayLog = !["not_begun", "later", "pause"].includes(ending.kind);
 
     for (let pauseMs = PAUSE_MS_MIN; run.phase !== "ended"; pauseMs = Math.min(pauseMs * 2, RECONNECT_MS_MAX)) {
       try {

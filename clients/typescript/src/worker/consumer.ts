@@ -11,8 +11,8 @@ import { runUntilSignal } from "./signals.js";
 
 /**
  * Applies an event in the transaction `tx`, which the worker commits. Returning counts as applied, so await all work.
- * An error rolls back and uses one of the event's attempts, unless it is a `TryLater`. Once the handler has ended, `tx`
- * refuses all statements.
+ * An error rolls back and uses one of the event's attempts, unless it is a `TryLater` or a `PauseConsumer`. Once the
+ * handler has ended, `tx` refuses all statements.
  */
 export type Handler<Tx, Event = QueuedEvent> = (tx: Tx, event: Event) => PromiseLike<unknown>;
 
@@ -80,8 +80,9 @@ export class Consumer<Tx> {
   }
 
   /**
-   * Registers a handler for mail or another external call. It holds no connection, and runs at least once, in order per
-   * aggregate. Pass `eventId` as the call's idempotency key. The consumer's `batch` must be 1.
+   * Registers a handler for mail or another external call. It holds no connection, and runs at least once. Pass
+   * `eventId` as the call's idempotency key. The consumer's `batch` must be 1. A rebuild does not call this handler
+   * again for an event that the consumer has applied.
    *
    * @example
    * consumer.onWithoutTransaction(OrderPlaced, ({ eventId, data }) => sendMail(data, { idempotencyKey: eventId }));
@@ -129,39 +130,41 @@ export class Consumer<Tx> {
    * signal ends the program, as it would have without the consumer.
    *
    * @param options.signal Stops the consumer in place of the process's signals, which it then leaves alone.
-   * @throws If a privilege is missing, or if the name, an event type, the retry policy or the rate is invalid. With Kysely
-   * and Prisma 7, also if a handler has a transaction and `createPostbox` got no option `pool`.
+   * @throws If a privilege is missing, or if the name, an event type, the retry policy, the rate or the order is
+   * invalid. With Kysely and Prisma 7, also if a handler has a transaction and `createPostbox` got no option `pool`.
    */
-  run(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
-    return this.#run("stopped", options.signal);
+  async run(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
+    await this.#run("stopped", options.signal);
   }
 
   /**
-   * Applies events until none is due, for tests and cron jobs. It leaves those that wait for a later retry, and treats
-   * signals as {@link run} does.
+   * Applies events until none is due, for tests and cron jobs. It first waits for the relay to deliver the events that
+   * were committed before this call. It leaves those that wait for a later retry, and treats signals as {@link run} does.
    *
-   * @throws As `run` does, after a database outage of `statementTimeoutMs`, and with `NotInstalledError` if the queue is
-   * missing or older than the library.
+   * @returns The reason if a handler has paused the consumer, and otherwise `undefined`.
+   * @throws As `run` does, and after a database outage of `statementTimeoutMs`. It throws `NotInstalledError` if the queue
+   * is missing or older than the library, and `ObstacleError` if committed events cannot reach the consumer.
    */
-  runUntilEmpty(options: { signal?: AbortSignal | undefined } = {}): Promise<void> {
+  runUntilEmpty(options: { signal?: AbortSignal | undefined } = {}): Promise<string | undefined> {
     return this.#run("empty", options.signal);
   }
 
-  #run(until: Until, signal: AbortSignal | undefined): Promise<void> {
+  #run(until: Until, signal: AbortSignal | undefined): Promise<string | undefined> {
     return signal ? this.#work(until, signal) : runUntilSignal((own) => this.#work(until, own));
   }
 
-  async #work(until: Until, signal: AbortSignal): Promise<void> {
+  async #work(until: Until, signal: AbortSignal): Promise<string | undefined> {
     if (this.handlers.eventTypes?.length === 0) {
       throw new TypeError("the consumer has no handler; hint: call on() before run()");
     }
     this.handlers.requirePool();
-    if (signal.aborted) return;
+    if (signal.aborted) return undefined;
 
     const { protocol } = this.store;
-    const { consumer, listen, ownSession, retry, rate, timeoutMs } = this.settings;
+    const { consumer, listen, ownSession, retry, rate, order, timeoutMs } = this.settings;
+    const { eventTypes } = this.handlers;
     const run = new Run(this.store, this.settings, this.handlers);
-    const dispatcher = new Dispatcher(run, until, { eventTypes: this.handlers.eventTypes, retry, rate, timeoutMs });
+    const dispatcher = new Dispatcher(run, until, { eventTypes, retry, rate, order, timeoutMs });
     signal.addEventListener("abort", run.stop);
     this.#checkPool(run);
 
@@ -178,7 +181,9 @@ export class Consumer<Tx> {
     run.end();
     ended.abort();
     await watching;
+
     if (run.failure) throw run.failure.error;
+    return run.pauseReason;
   }
 
   #add(route: Route | "fallback", registration: Registration<Tx>): this {

@@ -1,6 +1,7 @@
 // Takes leases for all of a worker's slots, starts their attempts, and sends the heartbeats.
 
 import { DeadlineError } from "../core/deadline.js";
+import { ObstacleError } from "../core/errors.js";
 import type { Declaration } from "../queue/declaration.js";
 import type { Lease, Reply, Warning } from "../queue/protocol.js";
 import { MigrationNeededError } from "../queue/queue.js";
@@ -150,17 +151,26 @@ export class Dispatcher<Tx> {
     if (wanted === 0 && !isDue) return false;
 
     const isIdle = mayTake && this.#held.size === 0;
-    const { leases, isDrained, waitMs } = await this.#dispatch(wanted, isIdle && this.#until === "empty");
+    const { generation } = this.#held;
+    const reply = await this.#dispatch(wanted, isIdle && this.#until === "empty");
     this.#answeredAt = performance.now();
     this.#failedAt = undefined;
     this.#mustReturn = false;
-    if (this.#isListening && this.#until === "stopped" && !run.isStopping) this.#quietMs = waitMs;
+    if (this.#isListening && this.#until === "stopped" && !run.isStopping) this.#quietMs = reply.waitMs;
 
-    this.#held.add(leases, this.#answeredAt);
+    if (reply.paused !== undefined) this.#held.withdraw();
+    this.#held.add(reply.leases, generation, this.#answeredAt);
     this.#fillSlots();
 
-    if (isDrained) run.stop();
-    return leases.length > 0;
+    if (reply.isDrained) this.#endDrained(reply);
+    return reply.leases.length > 0;
+  }
+
+  #endDrained({ paused, obstacle }: Reply): void {
+    if (obstacle !== undefined) this.#run.fail(new ObstacleError(obstacle));
+
+    this.#run.pauseReason = paused;
+    this.#run.stop();
   }
 
   async #dispatch(max: number, untilEmpty: boolean): Promise<Reply> {
@@ -192,10 +202,13 @@ export class Dispatcher<Tx> {
     const previous = this.#warned;
     this.#warned = new Set();
 
-    for (const { code, subject, text } of warnings) {
+    for (const { code, subject, text, level } of warnings) {
       const key = JSON.stringify([code, subject]);
-      if (!previous.has(key)) this.#run.warn(`${text} [${code}]`);
       this.#warned.add(key);
+      if (previous.has(key)) continue;
+
+      if (level === "error") this.#run.logError(`${text} [${code}]`);
+      else this.#run.warn(`${text} [${code}]`);
     }
   }
 
@@ -208,15 +221,20 @@ export class Dispatcher<Tx> {
   }
 
   async #occupySlot(lease: Lease): Promise<void> {
-    const attempt = new Attempt(this.#run, lease);
+    const attempt = new Attempt(this.#run, this.#held, lease);
     let settled: Settled = "unrecorded";
     let hasCommitted = false;
 
     try {
       const failure = await attempt.apply();
-      settled = await attempt.settle(failure);
-      hasCommitted = !failure && settled === "recorded";
-      this.#checkProgress(failure);
+
+      if (failure === "withdrawn") {
+        settled = "withdrawn";
+      } else {
+        settled = await attempt.settle(failure);
+        hasCommitted = !failure && settled === "recorded";
+        this.#checkProgress(failure);
+      }
     } catch (error) {
       this.#run.fail(error);
     }

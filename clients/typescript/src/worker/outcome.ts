@@ -1,7 +1,7 @@
 // Describes a lease's failure for the database, which decides the outcome, and tells which errors end the worker.
 
-import { PermanentError, PostboxError, TryLater } from "../core/errors.js";
-import { isA, read } from "../core/thrown.js";
+import { PauseConsumer, PermanentError, PostboxError, TryLater } from "../core/errors.js";
+import { isA, read, readText } from "../core/thrown.js";
 import type { Ending } from "../queue/protocol.js";
 import { conflictOf, describe, errno, framesOf, sqlstate } from "../sql/failure.js";
 import { OwnerUnknownError } from "../sql/owner.js";
@@ -27,21 +27,26 @@ export interface Failure {
 export function endingOf(failure: Failure): Ending {
   const { error, transaction, eventId } = failure;
   const kind = kindOf(failure);
+  const isDelayed = kind === "later" || kind === "pause";
   // In the other cases, a conflict among the causes must not lead to an immediate retry.
-  const cause = transaction === "rolled back" && kind !== "later" ? error : undefined;
+  const cause = transaction === "rolled back" && !isDelayed ? error : undefined;
 
   return {
     kind,
-    code: (kind === "later" ? eventId : (conflictOf(cause) ?? sqlstate(cause))) ?? "",
+    code: (isDelayed ? eventId : (conflictOf(cause) ?? sqlstate(cause))) ?? "",
     number: errno(cause) ?? 0,
-    reason: reasonOf(error, kind),
+    reason: reasonOf(error, kind).replaceAll("\0", "\\0"),
     delayMs: delayOf(error) ?? 0,
   };
 }
 
-/** A `TryLater` without a valid delay is an ordinary failure. It would otherwise repeat for ever. */
+export function asksForPause(error: unknown): boolean {
+  return isA(error, PauseConsumer) && delayOf(error) !== undefined;
+}
+
+/** A `TryLater` or a `PauseConsumer` without a valid delay is an ordinary failure. It would otherwise repeat for ever. */
 function delayOf(error: unknown): number | undefined {
-  const delayMs = isA(error, TryLater) ? read(error, "delayMs") : undefined;
+  const delayMs = isA(error, TryLater) || isA(error, PauseConsumer) ? read(error, "delayMs") : undefined;
 
   // The constructor also accepts a number in a string, such as the header Retry-After.
   const isNumeric = typeof delayMs === "number" || typeof delayMs === "string" || delayMs === null;
@@ -50,6 +55,9 @@ function delayOf(error: unknown): number | undefined {
 
 /** The text that the queue stores: the message, shortened to leave room for the innermost frames. */
 function reasonOf(error: unknown, kind: Ending["kind"]): string {
+  // Operators read a pause's reason in `postbox status`, so it has neither causes nor frames.
+  if (kind === "pause") return (readText(error, "message") ?? describe(error)).slice(0, REASON_CHARS_MAX);
+
   const isRoutine = kind === "later" || kind === "unhandled" || kind === "not_begun";
   let frames = "";
   for (const frame of isRoutine ? [] : framesOf(error)) {
@@ -57,12 +65,13 @@ function reasonOf(error: unknown, kind: Ending["kind"]): string {
   }
 
   const message = describe(error).slice(0, REASON_CHARS_MAX - frames.length);
-  return (message + frames).replaceAll("\0", "\\0");
+  return message + frames;
 }
 
 function kindOf({ error, transaction }: Failure): Ending["kind"] {
   if (transaction === "not begun") return "not_begun";
   if (transaction === "ended") return "ended";
+  if (asksForPause(error)) return "pause";
   if (delayOf(error) !== undefined) return "later";
   if (isA(error, PermanentError)) return "permanent";
   if (isA(error, UnhandledError)) return "unhandled";

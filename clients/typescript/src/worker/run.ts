@@ -1,6 +1,7 @@
 // What the dispatcher and the attempts of a running worker share: the phase, the log and the shutdown's timers.
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import { PostboxError } from "../core/errors.js";
 import { Queue } from "../queue/queue.js";
 import { describeWithStack, refusesConnection } from "../sql/failure.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
@@ -30,6 +31,8 @@ export class Run<Tx> {
   phase: "working" | "stopping" | "cancelling" | "ended" = "working";
   /** The error with which the worker ends. */
   failure: { error: unknown } | undefined;
+  /** The reason of the handler's pause that has ended a run until empty. */
+  pauseReason: string | undefined;
 
   /** Handlers without a transaction hold no connection, so a worker that has only those needs no share. */
   readonly #share: PoolShare | undefined;
@@ -119,6 +122,12 @@ export class Run<Tx> {
 
   report(error: unknown, event?: QueuedEvent): void {
     if (this.phase !== "ended") this.#notify(this.settings.onError, error, event);
+  }
+
+  /** Logs a message of the database as an error. */
+  logError(message: string): void {
+    if (this.settings.hasErrorHook) this.report(new PostboxError(message));
+    else console.error(`postbox: consumer ${this.settings.consumer}: ${message}`);
   }
 
   warn(message: string, event?: QueuedEvent): void {

@@ -23,6 +23,11 @@ export interface ConsumerOptions {
    */
   rate?: string | undefined;
   /**
+   * The default, `"arrival"`, applies each aggregate's events in order. With `"none"`, no event waits for another one,
+   * not even for a failed or dead event. Use it for mail, and for other handlers whose events are independent.
+   */
+  order?: "arrival" | "none" | undefined;
+  /**
    * How many handlers run at once. The default is 8, or the consumer's share of the pool if that is smaller. The pool
    * needs a connection per transaction, and a spare one.
    */
@@ -72,10 +77,11 @@ export interface ConsumerOptions {
 }
 
 export type Settings = {
-  [Name in Exclude<keyof ConsumerOptions, "declare" | "rate">]: NonNullable<ConsumerOptions[Name]>;
+  [Name in Exclude<keyof ConsumerOptions, "declare" | "rate" | "order">]: NonNullable<ConsumerOptions[Name]>;
 } & {
   consumer: string;
   rate: string | undefined;
+  order: string | undefined;
   /** Whether `concurrency` is only an upper limit, which a small or shared pool lowers without a warning. */
   fitsPool: boolean;
   /** Whether the application has set `onError`. */
@@ -102,6 +108,7 @@ export function toSettings(consumer: string, options: ConsumerOptions): Settings
     hasErrorHook: Boolean(options.onError),
     retry: { ...options.retry },
     rate: options.rate,
+    order: options.order,
     concurrency: inRange("concurrency", options.concurrency ?? CONCURRENCY, 1, 10_000),
     batch: inRange("batch", options.batch ?? 1, 1, 10_000),
     pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10),

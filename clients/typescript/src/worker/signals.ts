@@ -15,16 +15,16 @@ let delayed: { signal: NodeJS.Signals; receivedAt: number } | undefined;
 let exitTimer: NodeJS.Timeout | undefined;
 
 /** Calls `run` with an `AbortSignal` that aborts on SIGTERM and SIGINT. */
-export async function runUntilSignal(run: (signal: AbortSignal) => Promise<void>): Promise<void> {
+export async function runUntilSignal<T>(run: (signal: AbortSignal) => Promise<T>): Promise<T | undefined> {
   // The program is ending, so no run begins. Yielding lets the timer fire even if the caller tries again in a loop.
-  if (delayed) return setImmediate();
+  if (delayed) return setImmediate(undefined);
 
   const stop = new AbortController();
   runs.add(stop);
   listen();
 
   try {
-    await run(stop.signal);
+    return await run(stop.signal);
   } finally {
     runs.delete(stop);
     if (runs.size === 0) afterLastRun();
