@@ -38,6 +38,8 @@ pub mod mongodb;
 pub mod mysql;
 mod outbox;
 mod receipt;
+#[cfg(any(feature = "sqlx-mysql", feature = "worker"))]
+mod repeat;
 #[cfg(feature = "rusqlite")]
 pub mod rusqlite;
 pub mod schema;

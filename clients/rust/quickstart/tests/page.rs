@@ -1,6 +1,6 @@
 //! The shorter code samples of docs/libraries/rust.md. `DATABASE_URL` names the quick start's database.
 
-use postbox::worker::{Consumer, HandlerError, QueuedEvent, TestRelay};
+use postbox::worker::{Consumer, HandlerError, Order, QueuedEvent, TestRelay};
 use postbox::{Event, EventId, Inbox, Outbox};
 use shop::OrderPlaced;
 use sqlx::{PgPool, PgTransaction, Postgres};
@@ -27,7 +27,7 @@ impl Mailer {
 
 fn mail(pool: PgPool, mailer: Mailer) -> Consumer<Postgres> {
     let remind = async move |event: QueuedEvent| mailer.remind(&event.aggregate_id, event.event_id).await;
-    Consumer::new(pool, "mail", &[]).without_transaction("order.reminded", remind).concurrency(200)
+    Consumer::new(pool, "mail", &[]).order(Order::None).without_transaction("order.reminded", remind).concurrency(200)
 }
 
 async fn other_types(_: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {

@@ -82,10 +82,7 @@ async fn main() -> Result<(), Failure> {
                 let until_empty = request["until_empty"] == true;
                 let worker = tokio::spawn(worker::run(database.clone(), request, stop.subscribe()));
                 // Any other worker keeps running while the driver answers further requests.
-                if until_empty {
-                    worker.await?;
-                }
-                Ok(Value::Null)
+                if until_empty { worker.await?.map_err(Failure::from) } else { Ok(Value::Null) }
             }
             other => Err(format!("unknown request {other}").into()),
         };

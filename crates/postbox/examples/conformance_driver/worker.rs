@@ -3,14 +3,15 @@
 //! The conformance suite runs the same cases against every language's library. `clients/conformance/README.md` specifies
 //! the request's fields and each handler. A handler inserts an *effect*, a row that shows the suite what was applied.
 
+use crate::script::Scripts;
 use crate::steps::{OrderPlaced, execute, insert_effect};
 use crate::{Database, script, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use postbox::worker::{Consumer, HandlerError, Middleware, QueueDatabase, QueuedEvent, Telemetry};
+use postbox::worker::{Consumer, HandlerError, Middleware, Order, QueueDatabase, QueuedEvent, Telemetry};
 use postbox::{DatabaseError, Event, Outbox};
 use serde_json::{Value, json};
 use sqlx::mysql::MySqlPoolOptions;
-use sqlx::{MySqlTransaction, PgTransaction, Pool, Transaction};
+use sqlx::{MySql, MySqlTransaction, PgTransaction, Pool, Postgres, Transaction};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -38,22 +39,29 @@ impl Middleware for Logging {
 }
 
 /// Holds `stop` until the running handlers have finished. On MySQL, the driver runs only scripts.
-pub(crate) async fn run(database: Database, request: Value, stop: watch::Receiver<()>) {
+///
+/// Returns the answer for a run until empty. Any other run ends the process if it fails.
+pub(crate) async fn run(database: Database, request: Value, stop: watch::Receiver<()>) -> Result<Value, DatabaseError> {
     let until_empty = request["until_empty"] == true;
     let result = if database.url.starts_with("mysql:") {
         let options = MySqlPoolOptions::new().max_connections(database.pool.options().get_max_connections());
         let pool = options.connect_lazy(&database.url).expect("the URL is valid");
-        work(configure(pool, &database, &request), until_empty, stop, handle_on_mysql).await
+        let scripts = Scripts { pool: pool.clone(), schema: database.schema.clone() };
+        let handler =
+            async move |tx: &mut MySqlTransaction<'_>, event: &QueuedEvent| handle_on_mysql(&scripts, tx, event).await;
+        work(configure(pool, &database, &request), until_empty, stop, handler).await
     } else {
-        let outbox = database.outbox();
-        let handler = async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&outbox, tx, event).await;
+        let scripts = Scripts { pool: database.pool.clone(), schema: database.schema.clone() };
+        let handler = async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&scripts, tx, event).await;
         work(configure(database.pool.clone(), &database, &request), until_empty, stop, handler).await
     };
 
-    if let Err(error) = result {
+    let Err(error) = result else { return Ok(Value::Null) };
+    if !until_empty {
         eprintln!("{error}");
         std::process::exit(1);
     }
+    error.pause_reason().map(Value::from).ok_or(error)
 }
 
 async fn work<DB: QueueDatabase>(
@@ -91,6 +99,8 @@ fn configure<DB: QueueDatabase>(
             ("warn_after_s", Some(limit)) => consumer.warn_after(limit),
             ("shutdown_timeout_s", Some(limit)) => consumer.shutdown_timeout(limit),
             ("rate", _) => consumer.rate(text(value)),
+            ("order", _) if *value == "arrival" => consumer.order(Order::Arrival),
+            ("order", _) if *value == "none" => consumer.order(Order::None),
             ("without_transaction", _) if *value == true => consumer.without_transaction("call", script::call),
             _ => consumer,
         };
@@ -100,21 +110,29 @@ fn configure<DB: QueueDatabase>(
     consumer.middleware(logging("outer")).middleware(logging("inner"))
 }
 
-async fn handle_on_mysql(tx: &mut MySqlTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
+async fn handle_on_mysql(
+    scripts: &Scripts<MySql>,
+    tx: &mut MySqlTransaction<'_>,
+    event: &QueuedEvent,
+) -> Result<(), HandlerError> {
     if event.event_type != "script" || event.schema_version != 1 {
         return Err(HandlerError::unhandled(event));
     }
-    script::run(tx, event).await
+    scripts.run(tx, event).await
 }
 
 /// Handles three types. `OrderPlaced` tests typed decoding, and `script` runs the commands in its payload. `raw` records
 /// the event as it arrived, and then does what its headers `sql` and `act` ask for.
-async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(), HandlerError> {
+async fn handle(
+    scripts: &Scripts<Postgres>,
+    tx: &mut PgTransaction<'_>,
+    event: &QueuedEvent,
+) -> Result<(), HandlerError> {
     if let Some(OrderPlaced { total, note, .. }) = event.typed()? {
         return Ok(insert_effect(tx, event.event_id, &format!("{total}|{note}")).await?);
     }
     if event.event_type == "script" && event.schema_version == 1 {
-        return script::run(tx, event).await;
+        return scripts.run(tx, event).await;
     }
     if event.event_type != "raw" || event.schema_version != 1 {
         return Err(HandlerError::unhandled(event));
@@ -145,7 +163,7 @@ async fn handle(outbox: &Outbox, tx: &mut PgTransaction<'_>, event: &QueuedEvent
                 next = next.header("correlation_id", id);
             }
 
-            outbox.publish(tx, &next).await?;
+            Outbox::new(&scripts.schema).publish(tx, &next).await?;
             Ok(())
         }
         Some("fail") => Err("it failed".into()),

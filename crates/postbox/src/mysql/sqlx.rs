@@ -2,6 +2,7 @@
 
 use super::statements::{KEY, Parameter, aggregate};
 use super::{Outbox, owner};
+use crate::repeat::ConnectionId;
 use crate::transaction::migrate_hint;
 use crate::{DatabaseError, Event, EventId, PublishError};
 use ::sqlx::mysql::{MySqlDatabaseError, MySqlQueryResult};
@@ -64,6 +65,8 @@ impl Outbox {
     /// It first locks the aggregate until the transaction ends, so that the aggregate's events are delivered in commit
     /// order. [`Event::unordered`] opts out. To avoid deadlocks, publish several aggregates in the order of type and id.
     ///
+    /// While a handler repeats an event for `postbox consumers rebuild`, this stores nothing in that handler's transaction.
+    ///
     /// # Errors
     /// - [`PublishError::Event`] if the event is invalid, or has a name longer than
     ///   [`TEXT_CHARS_MAX`](super::TEXT_CHARS_MAX). The transaction is still usable.
@@ -74,6 +77,10 @@ impl Outbox {
         const ACTION: &str = "cannot publish the event";
 
         let statements = self.statements(event)?;
+        if is_repeating(tx) {
+            return Ok(event.id);
+        }
+
         self.check_owner(tx).await.map_err(|e| self.error(ACTION, e))?;
 
         for statement in statements {
@@ -106,7 +113,19 @@ impl Outbox {
     ) -> Result<i64, DatabaseError> {
         let failed = |error| self.error("cannot allocate a sequence number", error);
         let table = format!("{}.outbox_sequence", self.database);
+        let key = [aggregate(aggregate_type, aggregate_id)];
         self.check_owner(tx).await.map_err(failed)?;
+
+        // A repeat's events are not stored, so a drawn number would leave a gap.
+        if is_repeating(tx) {
+            let peek = format!(
+                "SELECT coalesce(max(greatest(drawn, coalesce(published, 0))), 0) + 1 \
+                 FROM {table} \
+                 WHERE aggregate_key = {KEY}"
+            );
+            let row = query(tx, peek, &key).fetch_one(&mut **tx).await.map_err(failed)?;
+            return ::sqlx::Row::try_get(&row, 0).map_err(failed);
+        }
 
         // `drawn` is the last allocated number, and `published` the greatest that an event has used. A caller may choose
         // its own numbers, so `published` can be ahead. `KEY` is the SQL that hashes the aggregate's type and id.
@@ -115,7 +134,6 @@ impl Outbox {
              VALUES ({KEY}, 1) \
              ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1"
         );
-        let key = [aggregate(aggregate_type, aggregate_id)];
         execute(tx, allocate, &key).await.map_err(failed)?;
 
         // MySQL has no `RETURNING`. The row is still locked, so this reads the number that was just allocated.
@@ -158,6 +176,10 @@ impl Outbox {
         let message = format!("{context}: {} (error {}){hint}", server.message(), server.number());
         DatabaseError::new(server.code().map(str::to_owned), message, error)
     }
+}
+
+fn is_repeating(tx: &Transaction<'_, MySql>) -> bool {
+    ConnectionId::of(&**tx).is_repeating()
 }
 
 async fn execute(

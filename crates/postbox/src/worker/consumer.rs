@@ -6,7 +6,7 @@ use super::permits::TransactionPermits;
 use super::queue::Queue;
 use super::run::Run;
 use super::settings::{CONCURRENCY, Settings};
-use super::{HandlerError, IDLE_MIN, Middleware, QueueDatabase, QueuedEvent, Telemetry, signals, slot};
+use super::{HandlerError, IDLE_MIN, Middleware, Order, QueueDatabase, QueuedEvent, Telemetry, signals, slot};
 use crate::DatabaseError;
 use ::sqlx::{Pool, Transaction};
 use futures_util::StreamExt;
@@ -79,15 +79,16 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
     /// and other external calls. The handler of [`Consumer::run`] gets the other types.
     ///
     /// An aggregate's events keep their order, but each runs at least once, so pass its id as the idempotency key. The
-    /// worker drops the handler's future if the lease may be lost. It clones the handler for each event.
+    /// worker drops the handler's future if the lease may be lost. It clones the handler for each event. It does not call
+    /// the handler for an event that `postbox consumers rebuild` repeats.
     ///
     /// ```
-    /// use postbox::worker::{Consumer, HandlerError, QueuedEvent};
+    /// use postbox::worker::{Consumer, HandlerError, Order, QueuedEvent};
     /// # async fn send_receipt(_: postbox::EventId, _: &str) -> Result<(), HandlerError> { Ok(()) }
     ///
     /// async fn mail(pool: sqlx::PgPool) -> Result<(), postbox::DatabaseError> {
     ///     let send = async |event: QueuedEvent| send_receipt(event.event_id, &event.aggregate_id).await;
-    ///     let mail = Consumer::new(pool, "mail", &[]).without_transaction("order.paid", send).concurrency(200);
+    ///     let mail = Consumer::new(pool, "mail", &[]).order(Order::None).without_transaction("order.paid", send);
     ///     mail.run_until_empty(async |_, event| Err(HandlerError::unhandled(event))).await
     /// }
     /// ```
@@ -142,6 +143,13 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
     /// counts like any other call. The worker fails at its start if the text has another form.
     pub fn rate(mut self, rate: &str) -> Self {
         self.settings.declaration.set("rate", rate);
+        self
+    }
+
+    /// Sets whether an aggregate's events are applied one after another. The default is [`Order::Arrival`]. The worker that
+    /// has started last decides for all workers of the consumer, unless a configuration file or a migration has set the order.
+    pub fn order(mut self, order: Order) -> Self {
+        self.settings.declaration.set("order", order.name());
         self
     }
 
@@ -263,11 +271,13 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
     }
 
     /// Applies events until none is due, for tests and cron jobs. It does not wait for dead events, for those in a backoff,
-    /// or for those that other workers have.
+    /// or for those that other workers have. It does wait until the relay has delivered the events that were committed before
+    /// the call.
     ///
     /// # Errors
     /// As for [`Consumer::run`]. Also fails if the queue is missing or older than this crate, or if the database was
-    /// unavailable for the statement timeout.
+    /// unavailable for the statement timeout. [`DatabaseError::is_obstacle`] says that the committed events cannot reach the
+    /// consumer, and [`DatabaseError::pause_reason`] that a handler has paused it.
     pub async fn run_until_empty(
         &self,
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,

@@ -1,4 +1,4 @@
-//! The options of the SQL routine `declare_worker`. The database validates them.
+//! The options of the SQL routine `join_queue`. The database validates them.
 
 use super::external::External;
 use serde_json::{Map, Value};
@@ -13,7 +13,26 @@ const TIMEOUT_MAX: Duration = Duration::from_secs(2_000_000);
 /// Shows the database that one program has several consumers, of which none is another's new name.
 static PROCESS: LazyLock<Uuid> = LazyLock::new(Uuid::now_v7);
 
-/// A consumer's event types and retry policy.
+/// Whether a consumer applies the events of an aggregate one after another. See [`Consumer::order`](super::Consumer::order).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Order {
+    /// Each aggregate's events are applied in the order in which they arrived, so a failed event holds back the later ones.
+    Arrival,
+    /// No event waits for another. This suits independent tasks, such as sending mail.
+    None,
+}
+
+impl Order {
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Order::Arrival => "arrival",
+            Order::None => "none",
+        }
+    }
+}
+
+/// A consumer's event types, order and retry policy.
 #[derive(Clone, Debug)]
 pub(super) struct Declaration {
     /// `None` stands for all types.
@@ -33,7 +52,7 @@ impl Declaration {
         Declaration { event_types: None, policy: Map::new(), process: *PROCESS }
     }
 
-    /// Sets one part of the retry policy.
+    /// Sets the rate, the order, or one part of the retry policy.
     pub(super) fn set(&mut self, key: &str, value: impl Into<Value>) {
         self.policy.insert(key.into(), value.into());
     }

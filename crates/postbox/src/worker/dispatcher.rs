@@ -9,8 +9,11 @@
 use super::RECONNECT_DELAY;
 use super::held::WAIT_MAX;
 use super::pacing::{HEARTBEAT, Pacing};
-use super::protocol::{QueueDatabase, Reply, Report, Request, Warning, has_sqlstate, is_fatal, is_not_installed};
+use super::protocol::{
+    QueueDatabase, Reply, Report, Request, Status, Warning, has_sqlstate, is_fatal, is_not_installed,
+};
 use super::run::{Phase, Run};
+use super::unfinished::Unfinished;
 use crate::DatabaseError;
 use ::sqlx::Error;
 use futures_util::FutureExt;
@@ -88,7 +91,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
                 Ok(Step::Quiet(wait)) => pacing.wait(wait),
                 Ok(Step::Leased) => pacing.reset(),
                 Ok(Step::Nothing) => pacing.found_nothing(self.answered_at.elapsed()),
-                // Only a current queue has the routine `declare_worker`.
+                // Only a current queue has the routine `join_queue`.
                 Err(error) if self.must_declare && is_not_installed::<DB>(&error) => {
                     self.report_missing_queue(error);
                     pacing.pause = RECONNECT_DELAY;
@@ -147,14 +150,21 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
         // Only an idle worker asks whether the queue is drained, because finishing a lease can make further events due.
         let is_idle = may_take && run.held().len() == 0;
+        let epoch = run.held().epoch();
         let reply = self.call(wanted.min(LEASES_MAX), self.until == Until::Empty && is_idle).await?;
+        if reply.status.paused.is_some() {
+            run.held().withdraw();
+        }
         if reply.status.is_drained {
-            run.enter(Phase::Stopping);
+            self.end_drained(&reply.status);
         }
 
         let has_leases = !reply.leases.is_empty();
         if has_leases {
-            run.add(reply.leases);
+            run.add(reply.leases, epoch);
+        }
+        if run.held().has_withdrawn() {
+            run.wake.urgent.notify_one();
         }
 
         let may_wait = run.wake.is_listening() && self.until == Until::Stopped && !run.is_stopping();
@@ -163,6 +173,17 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
             _ if has_leases => Step::Leased,
             _ => Step::Nothing,
         })
+    }
+
+    /// Ends a run until empty, and keeps the reason why it may leave events behind.
+    fn end_drained(&self, status: &Status) {
+        if let Some(text) = &status.obstacle {
+            self.run.fail_with(Unfinished::Obstacle(text.clone()).into_error());
+        } else if let Some(reason) = &status.paused {
+            // The database has sent a warning about the pause, so this is not logged as an error.
+            self.run.failure.get_or_init(|| Unfinished::Paused(reason.clone()).into_error());
+        }
+        self.run.enter(Phase::Stopping);
     }
 
     async fn call(&mut self, max: usize, until_empty: bool) -> Result<Reply, Error> {
@@ -196,11 +217,14 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
     fn log_new_warnings(&mut self, warnings: &[Warning]) {
         let previous = std::mem::take(&mut self.warned);
+        let consumer = &self.run.queue.settings.consumer;
 
-        for Warning { code, subject, text } in warnings {
+        for Warning { code, subject, text, level } in warnings {
             let key = (code.clone(), subject.clone());
-            if !previous.contains(&key) {
-                tracing::warn!(consumer = %self.run.queue.settings.consumer, %code, "{text}");
+            match level.as_deref() {
+                _ if previous.contains(&key) => {}
+                Some("error") => tracing::error!(%consumer, %code, "{text}"),
+                _ => tracing::warn!(%consumer, %code, "{text}"),
             }
             self.warned.insert(key);
         }
@@ -225,7 +249,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
         let consumer = &self.run.queue.settings.consumer;
         let problem = format!(
             "the queue is missing or older than the library ({cause}); hint: run `postbox migrate`{}, and see \
-             \"Upgrading from 0.6.0\" in the changelog",
+             \"Upgrading from 0.7.0\" in the changelog",
             DB::GRANT_HINT
         );
 

@@ -10,13 +10,13 @@ use std::error::Error;
 use std::fmt;
 use std::panic::Location;
 use std::path::Path;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The longest delay that the queue accepts.
 const DELAY_MAX: Duration = Duration::from_secs(30 * 86_400);
 
 /// An event from the receive queue. To test a handler, start from `QueuedEvent::default()` and set the fields.
-#[derive(Clone, Debug, Default, PartialEq)]
+#[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct QueuedEvent {
     /// The event id. Use it as the idempotency key of external calls, which a rollback does not undo.
@@ -41,6 +41,35 @@ pub struct QueuedEvent {
     pub topic: String,
     /// The number of earlier attempts that failed.
     pub attempts: u32,
+    /// When the event was written to the outbox. For a broker's message it is the message's time, or else that of its
+    /// arrival. The default is the Unix epoch.
+    pub published_at: SystemTime,
+    /// Whether an operator has queued the event from the history, as with `postbox consumers add --since`. A handler can
+    /// use this to skip a notification about an old event.
+    pub is_backfill: bool,
+    /// Whether `postbox consumers rebuild` delivers the event again.
+    pub(super) is_repeat: bool,
+}
+
+impl Default for QueuedEvent {
+    fn default() -> QueuedEvent {
+        QueuedEvent {
+            event_id: EventId::default(),
+            event_type: String::new(),
+            aggregate_type: String::new(),
+            aggregate_id: String::new(),
+            aggregate_seq: None,
+            schema_version: 0,
+            content_type: String::new(),
+            headers: BTreeMap::new(),
+            payload: None,
+            topic: String::new(),
+            attempts: 0,
+            published_at: SystemTime::UNIX_EPOCH,
+            is_backfill: false,
+            is_repeat: false,
+        }
+    }
 }
 
 impl QueuedEvent {
@@ -74,7 +103,8 @@ impl QueuedEvent {
 /// fn charge(status: u16) -> Result<(), HandlerError> {
 ///     match status {
 ///         200 => Ok(()),
-///         503 => Err(HandlerError::later(Duration::from_secs(30), "the payment provider is down")),
+///         409 => Err(HandlerError::later(Duration::from_secs(5), "the customer's account is locked")),
+///         503 => Err(HandlerError::pause_consumer(Duration::from_secs(30), "the payment provider is down")),
 ///         _ => Err(format!("the payment failed with {status}").into()),
 ///     }
 /// }
@@ -109,10 +139,19 @@ impl HandlerError {
         }
     }
 
-    /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Return it for an outage of something
-    /// that the handler calls. The other events of a batch then run alone, and do not wait.
+    /// Tries the event again after `delay`, at most 30 days, and uses no attempt. Only this event and the later ones of its
+    /// aggregate wait, and the other events of a batch run alone. To make all events wait, return
+    /// [`HandlerError::pause_consumer`].
     pub fn later(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
         HandlerError::new(reason, Kind::Later(delay.min(DELAY_MAX)), None)
+    }
+
+    /// Stops all workers of the consumer for `delay`, at most 30 days. Return it if no event can succeed meanwhile, as when
+    /// a provider is down. The event uses no attempt, and goes behind all due events. Handlers that are already running finish.
+    ///
+    /// Operators read `reason` in `postbox status`, and can end the pause with `postbox resume`.
+    pub fn pause_consumer(delay: Duration, reason: impl Into<Box<dyn Error + Send + Sync>>) -> HandlerError {
+        HandlerError::new(reason, Kind::Pause(delay.min(DELAY_MAX)), None)
     }
 
     /// Makes the event dead at once. Return it if no retry can succeed, for example because the payload is invalid.
@@ -134,9 +173,14 @@ impl HandlerError {
         HandlerError::new(reason, Kind::Unhandled, None)
     }
 
-    /// The delay that [`HandlerError::later`] set.
+    /// The delay that [`HandlerError::later`] or [`HandlerError::pause_consumer`] set.
     pub fn delay(&self) -> Option<Duration> {
         self.kind.delay()
+    }
+
+    /// Whether [`HandlerError::pause_consumer`] made this error.
+    pub fn is_pause(&self) -> bool {
+        matches!(self.kind, Kind::Pause(_))
     }
 
     /// `FILE:LINE:COLUMN` of the `?` or the call that made this error, unless the worker itself made it.

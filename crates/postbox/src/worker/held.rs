@@ -25,7 +25,16 @@ pub(super) struct Held {
     watched: BTreeMap<String, Watch>,
     /// The leases that have succeeded without a transaction, until the database knows that.
     pub(super) done: Vec<String>,
+    /// How many handlers have asked for a pause that the database may not know yet.
+    pausing: usize,
+    epoch: Epoch,
+    /// Whether leases were dropped for a pause since the last `drop_waiting`.
+    has_withdrawn: bool,
 }
+
+/// Changes with each sign of a pause. A lease that was requested in an earlier epoch must not start.
+#[derive(Clone, Copy, Default, PartialEq)]
+pub(super) struct Epoch(u64);
 
 /// A slow handler, whose slot waits to hear that the lease is lost.
 struct Watch {
@@ -34,8 +43,37 @@ struct Watch {
 }
 
 impl Held {
-    pub(super) fn add(&mut self, leases: Vec<Lease>, now: Instant) {
-        self.waiting.extend(leases.into_iter().map(|lease| (lease, now)));
+    pub(super) fn add(&mut self, leases: Vec<Lease>, requested_in: Epoch, now: Instant) {
+        if requested_in == self.epoch {
+            self.waiting.extend(leases.into_iter().map(|lease| (lease, now)));
+        } else {
+            self.has_withdrawn |= !leases.is_empty();
+        }
+    }
+
+    pub(super) fn epoch(&self) -> Epoch {
+        self.epoch
+    }
+
+    /// Drops the leases that have not started, including those of a call in flight.
+    pub(super) fn withdraw(&mut self) {
+        self.epoch.0 += 1;
+        self.has_withdrawn |= !self.waiting.is_empty();
+        self.waiting.clear();
+    }
+
+    pub(super) fn has_withdrawn(&self) -> bool {
+        self.has_withdrawn
+    }
+
+    /// Withdraws the waiting leases. No further lease is wanted before `end_pause`.
+    pub(super) fn begin_pause(&mut self) {
+        self.pausing += 1;
+        self.withdraw();
+    }
+
+    pub(super) fn end_pause(&mut self) {
+        self.pausing -= 1;
     }
 
     pub(super) fn start(&mut self, now: Instant) -> Option<Lease> {
@@ -71,12 +109,12 @@ impl Held {
         }
     }
 
-    /// Drops the leases that have waited for `limit`, and returns whether there were any. Their absence from the next
-    /// call of `dispatch_leases` returns them to the queue.
+    /// Drops the leases that have waited for `limit`, and returns whether any were dropped or withdrawn. Their absence from
+    /// the next call of `dispatch_leases` returns them to the queue.
     pub(super) fn drop_waiting(&mut self, limit: Duration, now: Instant) -> bool {
         let before = self.waiting.len();
         self.waiting.retain(|(_, since)| now - *since < limit);
-        self.waiting.len() < before
+        std::mem::take(&mut self.has_withdrawn) || self.waiting.len() < before
     }
 
     pub(super) fn len(&self) -> usize {
@@ -86,7 +124,7 @@ impl Held {
     /// How many leases to request. The worker waits until half of the prefetched leases are used, which saves calls.
     pub(super) fn wanted(&self, concurrency: usize, now: Instant) -> usize {
         let prefetch = self.finished.iter().take_while(|at| now - **at < PREFETCH_WINDOW).count();
-        if self.waiting.len() > prefetch / 2 {
+        if self.waiting.len() > prefetch / 2 || self.pausing > 0 {
             return 0;
         }
         (concurrency + prefetch).saturating_sub(self.len())
@@ -104,10 +142,13 @@ impl Held {
 mod tests {
     use super::*;
 
+    fn lease(id: usize) -> Lease {
+        Lease { id: id.to_string(), events: Vec::new() }
+    }
+
     fn holding(count: usize, now: Instant) -> Held {
-        let lease = |id: usize| Lease { id: id.to_string(), events: Vec::new() };
         let mut held = Held::default();
-        held.add((0..count).map(lease).collect(), now);
+        held.add((0..count).map(lease).collect(), held.epoch(), now);
         held
     }
 
@@ -122,6 +163,24 @@ mod tests {
         }
         assert_eq!(held.wanted(4, now), 4 + PREFETCH_MAX);
         assert_eq!(held.wanted(4, now + PREFETCH_WINDOW), 4);
+    }
+
+    #[test]
+    fn a_pause_withdraws_the_waiting_leases_and_those_of_a_call_in_flight() {
+        let now = Instant::now();
+        let mut held = holding(2, now);
+        held.start(now);
+        let in_flight = held.epoch();
+
+        held.begin_pause();
+        assert!(held.drop_waiting(WAIT_MAX, now));
+        assert_eq!(held.wanted(4, now), 0);
+
+        held.end_pause();
+        held.add(vec![lease(2)], in_flight, now);
+        assert!(held.drop_waiting(WAIT_MAX, now));
+        assert_eq!(held.to_json(now), r#"{"0":0}"#);
+        assert_eq!(held.wanted(4, now), 3);
     }
 
     #[test]

@@ -35,7 +35,7 @@ impl Durations {
 
 fn outcome(kind: Kind) -> &'static str {
     match kind {
-        Kind::NotBegun | Kind::Later(_) => "deferred",
+        Kind::NotBegun | Kind::Later(_) | Kind::Pause(_) => "deferred",
         Kind::Permanent => "dead",
         Kind::Error | Kind::External => "failed",
         Kind::Ended | Kind::Unhandled => kind.name(),

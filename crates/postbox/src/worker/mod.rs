@@ -32,9 +32,12 @@ mod settings;
 mod signals;
 mod slot;
 mod test_relay;
+mod timestamp;
+mod unfinished;
 mod wake;
 
 pub use consumer::{Consumer, NO_TIMEOUT};
+pub use declaration::Order;
 pub use event::{HandlerError, QueuedEvent};
 pub use middleware::{Middleware, Telemetry};
 pub use protocol::QueueDatabase;

@@ -2,7 +2,8 @@
 
 use super::protocol::sealed::Protocol;
 use super::protocol::{
-    Checked, LeasedEvent, QueueDatabase, has_sqlstate, is_missing, rolls_back_transaction, row_methods, undecodable,
+    Checked, Delivery, LeasedEvent, QueueDatabase, has_sqlstate, is_missing, rolls_back_transaction, row_methods,
+    undecodable,
 };
 use super::wake::Wake;
 use crate::mysql::owner;
@@ -24,13 +25,14 @@ const LOCK_TABLE_FULL: u16 = 1206;
 impl QueueDatabase for MySql {}
 
 impl Protocol for MySql {
-    const GRANT_HINT: &str = " or grant EXECUTE on `declare_worker`";
+    const GRANT_HINT: &str = " or grant EXECUTE on `join_queue`";
     const RESET: Option<&str> = Some("SET autocommit = @postbox_autocommit");
     const END_FROZEN: Option<&str> = Some("end_frozen");
     /// An outbox row has its payload in either the binary column or the text column.
-    const PAYLOAD_AND_DELAY: &str = "
+    const PAYLOAD_AND_TIMES: &str = "
         coalesce(payload_binary, CAST(payload AS BINARY)) AS payload,
-        timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us";
+        timestampdiff(MICROSECOND, utc_timestamp(6), available_at) AS delay_us,
+        timestampdiff(MICROSECOND, '1970-01-01', created_at) AS created_us";
 
     // The methods that run a query and read its columns are the same for both databases.
     row_methods!();
@@ -110,12 +112,13 @@ impl Protocol for MySql {
         error.as_database_error().and_then(|error| error.try_downcast_ref()).map_or(0, MySqlDatabaseError::number)
     }
 
-    /// The first row has the status, and no lease.
+    /// The first row has the call's status, and no lease.
     fn leased(rows: &[Self::Row]) -> Result<Vec<LeasedEvent>, Error> {
         let mut events = Vec::new();
         for row in rows {
             if let Some(lease) = Self::text(row, "lease")? {
-                events.push(LeasedEvent { lease, event: Self::event(row)? });
+                let delivery = serde_json::from_str(row.try_get_unchecked("status")?).map_err(undecodable)?;
+                events.push(LeasedEvent { lease, event: Self::event(row, delivery)? });
             }
         }
         Ok(events)

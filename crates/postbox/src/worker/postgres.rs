@@ -3,7 +3,7 @@
 
 use super::QueuedEvent;
 use super::protocol::sealed::Protocol;
-use super::protocol::{Checked, LeasedEvent, QueueDatabase, row_methods, undecodable};
+use super::protocol::{Checked, Delivery, LeasedEvent, QueueDatabase, row_methods, undecodable};
 use super::wake::Wake;
 use ::sqlx::{Error, PgPool, Postgres, Row};
 
@@ -11,10 +11,11 @@ impl QueueDatabase for Postgres {}
 
 impl Protocol for Postgres {
     /// The bounds cover an infinite `available_at`.
-    const PAYLOAD_AND_DELAY: &str = "
+    const PAYLOAD_AND_TIMES: &str = "
         coalesce(payload_binary, convert_to(payload::text, 'UTF8')) AS payload,
         (least(greatest(extract(epoch FROM available_at) - extract(epoch FROM statement_timestamp()), 0), 1e12) * 1e6)
-          ::bigint AS delay_us";
+          ::bigint AS delay_us,
+        (extract(epoch FROM created_at) * 1e6)::bigint AS created_us";
 
     row_methods!();
 
@@ -78,6 +79,8 @@ struct Dispatched {
     payload: Option<String>,
     topic: String,
     attempts: u32,
+    #[serde(flatten)]
+    delivery: Delivery,
 }
 
 impl Dispatched {
@@ -94,6 +97,9 @@ impl Dispatched {
             payload: self.payload.map(hex::decode).transpose().map_err(undecodable)?,
             topic: self.topic,
             attempts: self.attempts,
+            published_at: self.delivery.published_at,
+            is_backfill: self.delivery.is_backfill,
+            is_repeat: self.delivery.is_repeat,
         };
         Ok(LeasedEvent { lease: self.lease, event })
     }

@@ -2,7 +2,7 @@
 
 use super::{HandlerError, QueuedEvent};
 use ::sqlx::{Database, Error};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 /// The length to which the queue cuts an error's text before it adds a note.
 const REASON_CHARS_MAX: usize = 3_700;
@@ -46,6 +46,15 @@ pub struct LeasedEvent {
     pub(super) event: QueuedEvent,
 }
 
+/// The facts about an event that are not columns of `take`. On MySQL, they are the `status` of the event's row.
+#[derive(serde::Deserialize)]
+pub struct Delivery {
+    #[serde(deserialize_with = "super::timestamp::deserialize")]
+    pub(super) published_at: SystemTime,
+    pub(super) is_backfill: bool,
+    pub(super) is_repeat: bool,
+}
+
 /// The arguments of `dispatch_leases` that change between calls.
 pub(super) struct Request {
     /// The worker's leases, as a JSON object.
@@ -85,6 +94,10 @@ pub(super) struct Status {
     pub(super) wait_ms: Option<u64>,
     /// All of the database's present warnings, or `None` if this reply does not list them.
     pub(super) warnings: Option<Vec<Warning>>,
+    /// The reason for a handler's pause, while that lasts.
+    pub(super) paused: Option<String>,
+    /// Comes with `is_drained`, if the run cannot apply the events that were committed before it began.
+    pub(super) obstacle: Option<String>,
 }
 
 /// A message from the database for the worker's log. The code and the subject identify the warning.
@@ -93,6 +106,7 @@ pub(super) struct Warning {
     pub(super) code: String,
     pub(super) subject: String,
     pub(super) text: String,
+    pub(super) level: Option<String>,
 }
 
 /// Why a lease has failed.
@@ -104,6 +118,8 @@ pub(super) enum Kind {
     Ended,
     /// The handler asked to run again after this delay.
     Later(Duration),
+    /// The handler asked that the whole consumer waits for this long.
+    Pause(Duration),
     Permanent,
     /// The worker has no handler for the event.
     Unhandled,
@@ -119,6 +135,7 @@ impl Kind {
             Kind::NotBegun => "not_begun",
             Kind::Ended => "ended",
             Kind::Later(_) => "later",
+            Kind::Pause(_) => "pause",
             Kind::Permanent => "permanent",
             Kind::Unhandled => "unhandled",
             Kind::Error => "error",
@@ -127,14 +144,14 @@ impl Kind {
     }
 
     pub(super) fn delay(self) -> Option<Duration> {
-        if let Kind::Later(delay) = self { Some(delay) } else { None }
+        if let Kind::Later(delay) | Kind::Pause(delay) = self { Some(delay) } else { None }
     }
 }
 
 /// The arguments of `fail_lease`.
 pub(super) struct Failure {
     pub(super) kind: Kind,
-    /// The SQLSTATE, or empty. After `Kind::Later`, it is the id of the event that has asked for the delay.
+    /// The SQLSTATE, or empty. After a request for a delay or a pause, it is the id of the event that has made it.
     pub(super) code: String,
     /// MySQL's error number, or 0.
     pub(super) number: u16,
@@ -187,7 +204,7 @@ pub(super) struct Verdict {
 }
 
 pub(super) mod sealed {
-    use super::{Checked, LeasedEvent, QueuedEvent};
+    use super::{Checked, Delivery, LeasedEvent, QueuedEvent};
     use crate::worker::wake::Wake;
     use ::sqlx::{Database, Error, Pool};
 
@@ -199,8 +216,9 @@ pub(super) mod sealed {
         const RESET: Option<&str> = None;
         /// The procedure that ends the transactions of frozen workers, if the worker must call one.
         const END_FROZEN: Option<&str> = None;
-        /// Selects an outbox row's `payload` as bytes, and the microseconds until it is due as `delay_us`.
-        const PAYLOAD_AND_DELAY: &str;
+        /// Selects an outbox row's `payload` as bytes, the microseconds until it is due as `delay_us`, and those from the
+        /// Unix epoch to its creation as `created_us`.
+        const PAYLOAD_AND_TIMES: &str;
 
         fn quote(name: &str) -> String;
 
@@ -217,7 +235,7 @@ pub(super) mod sealed {
             Err(error)
         }
 
-        /// Runs a call of `declare_worker`, and commits it.
+        /// Runs a call of `join_queue`, and commits it.
         fn declare_sql(call: &str) -> String;
 
         fn begin_sql(schema: &str, lease: &str) -> String;
@@ -254,7 +272,7 @@ pub(super) mod sealed {
         fn text(row: &Self::Row, column: &str) -> Result<Option<String>, Error>;
 
         /// Reads a row with the columns of `take`.
-        fn event(row: &Self::Row) -> Result<QueuedEvent, Error>;
+        fn event(row: &Self::Row, delivery: Delivery) -> Result<QueuedEvent, Error>;
 
         /// Reads the result of `dispatch_leases`.
         fn leased(rows: &[Self::Row]) -> Result<Vec<LeasedEvent>, Error>;
@@ -330,7 +348,7 @@ macro_rules! row_methods {
             row.try_get_unchecked(column)
         }
 
-        fn event(row: &Self::Row) -> Result<$crate::worker::QueuedEvent, Error> {
+        fn event(row: &Self::Row, delivery: Delivery) -> Result<$crate::worker::QueuedEvent, Error> {
             let text = |column: &str| row.try_get_unchecked::<&str, _>(column);
             let mut headers = serde_json::Deserializer::from_str(text("headers")?);
 
@@ -346,6 +364,9 @@ macro_rules! row_methods {
                 payload: row.try_get("payload")?,
                 topic: text("topic")?.into(),
                 attempts: text("attempts")?.parse().map_err(undecodable)?,
+                published_at: delivery.published_at,
+                is_backfill: delivery.is_backfill,
+                is_repeat: delivery.is_repeat,
             })
         }
     };

@@ -22,7 +22,7 @@ pub(super) struct Queue<DB: QueueDatabase> {
     consumer: String,
     /// The run's id as a literal.
     worker: String,
-    /// The options of `declare_worker` as a literal.
+    /// The options of `join_queue` as a literal.
     declaration: String,
 }
 
@@ -38,7 +38,7 @@ impl<DB: QueueDatabase> Queue<DB> {
     pub(super) async fn declare(&self) -> Result<(), Error> {
         self.check_owner().await?;
 
-        let call = format!("{}.declare_worker({}, {})", self.settings.schema, self.consumer, self.declaration);
+        let call = format!("{}.join_queue({}, {})", self.settings.schema, self.consumer, self.declaration);
         self.query(DB::declare_sql(&call), self.settings.statement_timeout).await.map(drop)
     }
 

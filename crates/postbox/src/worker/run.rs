@@ -4,7 +4,7 @@
 //! A slot takes one lease at a time from there, and runs the handler.
 
 use super::failure_log::FailureLog;
-use super::held::Held;
+use super::held::{Epoch, Held};
 use super::permits::TransactionPermits;
 use super::protocol::{Lease, QueueDatabase, is_missing};
 use super::queue::Queue;
@@ -68,8 +68,8 @@ impl<DB: QueueDatabase> Run<DB> {
         self.failure_log.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn add(&self, leases: Vec<Lease>) {
-        self.held().add(leases, Instant::now());
+    pub(super) fn add(&self, leases: Vec<Lease>, requested_in: Epoch) {
+        self.held().add(leases, requested_in, Instant::now());
         self.added.notify_waiters();
     }
 

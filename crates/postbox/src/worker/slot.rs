@@ -10,6 +10,7 @@ use super::protocol::{
 use super::queue::{Borrowed, within};
 use super::run::{Phase, Run};
 use super::{HandlerError, IDLE_MIN, Middleware, QueuedEvent, RECONNECT_DELAY};
+use crate::repeat::{self, ConnectionId};
 use ::sqlx::{AssertSqlSafe, Connection, Error, Transaction};
 use futures_util::FutureExt;
 use std::convert::Infallible;
@@ -34,7 +35,8 @@ pub(super) async fn work<DB: QueueDatabase>(
         let lease = run.next_lease().await;
         // `external` has the handlers without a transaction. They rule out batches, so the first event decides.
         let has_transaction = run.queue.settings.external.handler_of(&lease.events[0]).is_none();
-        let mut attempt = Attempt { run, lease: &lease, has_transaction, is_connection_clean: false };
+        let mut attempt =
+            Attempt { run, lease: &lease, has_transaction, is_connection_clean: false, is_pausing: false };
 
         // A shutdown waits while any slot is subscribed. Recording a failure is left out, because an outage can block it.
         let busy = run.busy.subscribe();
@@ -52,6 +54,9 @@ pub(super) async fn work<DB: QueueDatabase>(
             Ok(()) => run.held().done.push(lease.id.clone()),
             Err(error) => Box::pin(attempt.record_failure(error)).await,
         }
+        if attempt.is_pausing {
+            run.held().end_pause();
+        }
         run.held().finish(&lease, Instant::now());
 
         let wake = if has_committed { &run.wake.committed } else { &run.wake.urgent };
@@ -65,30 +70,38 @@ struct Attempt<'a, DB: QueueDatabase> {
     has_transaction: bool,
     /// Whether the server has confirmed the end of the transaction.
     is_connection_clean: bool,
+    /// Whether the handler has asked for a pause.
+    is_pausing: bool,
 }
 
 impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Runs a handler without a transaction. Only the heartbeats keep other workers from its aggregate.
-    async fn run_without_transaction(&self, middleware: &impl Middleware) -> Result<(), HandlerError> {
+    async fn run_without_transaction(&mut self, middleware: &impl Middleware) -> Result<(), HandlerError> {
+        let event = &self.lease.events[0];
+        // The call was made when the event first arrived.
+        if event.is_repeat {
+            return Ok(());
+        }
+
         // The last heartbeat is too old, so another worker may have the lease. `expiry` then returns at once.
         if self.run.safe_for().is_none() {
             return Err(self.expiry().await);
         }
 
         let settings = &self.run.queue.settings;
-        let event = &self.lease.events[0];
         let handler = settings.external.handler_of(event).expect("the lease has no transaction");
         let handling = AssertUnwindSafe(async {
             middleware.around(&settings.consumer, event, async { handler(event.clone()).await }).await
         });
 
-        tokio::select! {
+        let result = tokio::select! {
             biased; // a handler that has returned is not cancelled
             result = handling.catch_unwind() => result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic))),
             reason = self.cancellation() => Err(reason),
             reason = self.expiry() => Err(reason),
             () = self.loss() => Err("the handler has lost its lease".into()),
-        }
+        };
+        result.inspect_err(|error| self.notice_pause(error))
     }
 
     async fn run_in_transaction(
@@ -97,6 +110,8 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         handler: &impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), HandlerError> {
         let run = self.run;
+        let epoch = run.held().epoch();
+
         // The permits keep one of the pool's connections free of transactions, so that heartbeats can use it.
         let _permit = tokio::select! {
             biased; // only a slot that has to wait returns its lease
@@ -108,13 +123,22 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
 
         let settings = &run.queue.settings;
         let mut borrowed = self.run.queue.borrow().await.map_err(|error| self.not_begun(error))?;
+        // A pause began while the slot waited for its connection.
+        if run.held().epoch() != epoch {
+            borrowed.give_back();
+            return Err(HandlerError::from("a handler has paused the consumer").with(Kind::NotBegun));
+        }
+
         let begin = DB::begin_sql(&settings.schema, &DB::literal(&self.lease.id));
         let begun = within(settings.statement_timeout, borrowed.connection().begin_with(AssertSqlSafe(begin))).await;
         let mut tx = begun.map_err(|error| self.not_begun(error))?;
 
         let handling = AssertUnwindSafe(async {
             for event in &self.lease.events {
-                let handled = middleware.around(&settings.consumer, event, async { handler(&mut tx, event).await });
+                let repeating = event.is_repeat.then(|| ConnectionId::of(&*tx));
+                let call = repeat::scope(repeating, async { handler(&mut tx, event).await });
+
+                let handled = middleware.around(&settings.consumer, event, call);
                 handled.await.map_err(|error| error.of_event(event))?;
             }
             Ok(())
@@ -130,10 +154,23 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
 
         let result = match handled {
             Ok(Ok(())) => self.commit(tx).await,
-            Ok(Err(error)) => Err(self.roll_back(tx, error, settings.statement_timeout).await),
+            Ok(Err(error)) => {
+                self.notice_pause(&error);
+                Err(self.roll_back(tx, error, settings.statement_timeout).await)
+            }
             Err(reason) => Err(self.roll_back(tx, reason, CANCELLED_PROBE_MAX).await),
         };
         self.release(borrowed, result).await
+    }
+
+    /// Keeps further leases from starting as soon as a handler asks for a pause. The database learns of that pause only
+    /// after the rollback.
+    fn notice_pause(&mut self, error: &HandlerError) {
+        if error.is_pause() {
+            self.is_pausing = true;
+            self.run.held().begin_pause();
+            self.run.wake.urgent.notify_one();
+        }
     }
 
     /// Reports that the transaction could not begin, and returns the error that defers the lease.

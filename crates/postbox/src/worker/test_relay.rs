@@ -1,7 +1,7 @@
 //! Runs the events that a test has published through its consumers' handlers.
 
-use super::protocol::{QueueDatabase, integer};
-use super::{Consumer, HandlerError, Middleware, QueuedEvent};
+use super::protocol::{Delivery, QueueDatabase, integer};
+use super::{Consumer, HandlerError, Middleware, QueuedEvent, timestamp};
 use crate::EventId;
 use ::sqlx::{Connection, Transaction};
 use futures_util::future::LocalBoxFuture;
@@ -137,7 +137,7 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
              FROM {}.outbox
              WHERE id > {after}
              ORDER BY id",
-            DB::PAYLOAD_AND_DELAY,
+            DB::PAYLOAD_AND_TIMES,
             self.schema
         );
 
@@ -148,7 +148,10 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
             // An event whose time has passed has a negative delay. A delay counts from when the row is first read.
             let delay = Duration::from_micros(integer::<DB>(&row, "delay_us")?.try_into().unwrap_or(0));
             let due = *self.due.entry(id).or_insert(self.clock.saturating_add(delay));
-            pending.push(Pending { id, due, event: DB::event(&row)? });
+
+            let published_at = timestamp::from_micros(integer::<DB>(&row, "created_us")?);
+            let delivery = Delivery { published_at, is_backfill: false, is_repeat: false };
+            pending.push(Pending { id, due, event: DB::event(&row, delivery)? });
         }
         Ok(pending)
     }

@@ -30,7 +30,11 @@ async fn drain(
     postbox::publish(&mut tx, &Event::new("order", "1", "placed")).await?;
     tx.commit().await?;
 
-    relay.drain(&mut connection).await
+    let drained = relay.drain(&mut connection).await;
+
+    // A later run until empty would wait for a real relay to deliver this event.
+    raw_sql("DELETE FROM postbox.outbox").execute(&mut *connection).await?;
+    drained
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 
 use crate::db::Db;
 use postbox::DatabaseError;
-use postbox::worker::{Consumer, HandlerError, QueueDatabase, QueuedEvent};
+use postbox::worker::{Consumer, HandlerError, Order, QueueDatabase, QueuedEvent};
 use postbox_testkit::services::{MariaDb, PgVersion};
 use serde_json::{Value, json};
 use std::cell::RefCell;
@@ -76,7 +76,8 @@ impl Program {
                 .attempts_max(3)
                 .backoff(Duration::from_secs(2))
                 .backoff_max(Duration::from_secs(9))
-                .dead_blocks(false),
+                .dead_blocks(false)
+                .order(Order::None),
             Program::NoAttempts => PAID.consumer(pool).attempts_max(0),
             Program::EndlessBackoff => PAID.consumer(pool).backoff(Duration::MAX),
         }
@@ -170,7 +171,7 @@ async fn types_are_declared_once_under_the_workers_id_and_without_a_policy() {
         let seen = mail.work(program, OWN_DECLARATION).await.unwrap();
 
         // `order.placed` is not listed, so it has not held up `order.paid`.
-        assert_eq!(options_of(&seen[0]), json!({ "event_types": ["l'été", "order.paid"] }));
+        assert_eq!(options_of(&seen[0]), json!({ "event_types": ["l'été", "order.paid"], "order": "arrival" }));
         assert_eq!(mail.sql("SELECT revision FROM @queue_consumer").await, revision);
     }
 }
@@ -186,6 +187,7 @@ async fn a_policy_is_declared() {
             "backoff_ms": 2000,
             "backoff_max_ms": 9000,
             "dead_blocks": false,
+            "order": "none",
         });
         assert_eq!(options_of(&mail.sql("SELECT options FROM @queue_declaration").await), expected);
     }
@@ -197,7 +199,7 @@ async fn all_types_can_be_declared() {
         mail.work(Program::AllTypes, "SELECT 1").await.unwrap();
 
         let stored = mail.sql("SELECT options FROM @queue_declaration").await;
-        assert_eq!(options_of(&stored), json!({ "event_types": null }));
+        assert_eq!(options_of(&stored), json!({ "event_types": null, "order": "arrival" }));
     }
 }
 
@@ -233,7 +235,7 @@ async fn a_run_until_empty_fails_on_an_older_or_a_missing_queue() {
             Mail::MariaDb(database) => format!("DROP DATABASE {database}"),
         };
 
-        for damage in ["DROP PROCEDURE @declare_worker", &drop_schema] {
+        for damage in ["DROP PROCEDURE @join_queue", &drop_schema] {
             mail.sql(damage).await;
 
             let error = mail.work(PAID, "SELECT 1").await.unwrap_err().to_string();

@@ -44,6 +44,8 @@ mod reference;
 #[cfg(feature = "server-tests")]
 mod refusals;
 #[cfg(feature = "server-tests")]
+mod repeats;
+#[cfg(feature = "server-tests")]
 mod sequence;
 #[cfg(feature = "server-tests")]
 mod test_relay;

@@ -9,7 +9,7 @@ use postbox::worker::{Consumer, HandlerError, QueuedEvent, TestRelay};
 use postbox_testkit::services::PgVersion;
 use sqlx::{Connection, MySqlPool, PgTransaction, Transaction};
 use std::cell::Cell;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -51,6 +51,7 @@ macro_rules! an_order_is_billed_and_expires {
         assert_eq!(Vec::from_iter(mails.try_iter()), events[..1]);
         assert_eq!(events[0].aggregate_id, "🦀");
         assert_eq!(events[0].headers["by"], "ann");
+        assert!(events[0].published_at > SystemTime::now() - HOUR * 24 && !events[0].is_backfill);
         assert_eq!(events[0].payload.as_deref().unwrap(), b"[ 1 ]");
         assert_eq!(events[1].payload.as_deref().unwrap(), b"\xff");
 
