@@ -93,7 +93,7 @@ public final class Driver {
         try {
             return reply.set("ok", Wire.JSON.valueToTree(answer(request)));
         } catch (Exception error) {
-            if (text(request, "do").equals("work")) {
+            if (text(request, "do").equals("work") && !new WorkRequest(request).endsWhenEmpty()) {
                 die(error);
             }
             // The starter wraps postbox's errors in Spring's.
@@ -120,8 +120,7 @@ public final class Driver {
                 return Schema.sql(text(request, "database"), text(request, "part"));
             case "work":
                 MDC.put("tenant", "run");
-                adapter.work(new WorkRequest(request));
-                return null;
+                return adapter.work(new WorkRequest(request)).orElse(null);
             case "serve":
                 Duration patience = Duration.ofMillis(Math.round(request.get("patience_s").asDouble() * 1000));
                 return adapter.serve(patience, request.path("tenant").asBoolean(true));

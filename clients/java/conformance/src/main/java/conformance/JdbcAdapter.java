@@ -11,6 +11,7 @@ import java.sql.SQLException;
 import java.sql.Statement;
 import java.time.Duration;
 import java.util.List;
+import java.util.Optional;
 import java.util.UUID;
 import javax.sql.DataSource;
 import org.springframework.boot.tomcat.servlet.TomcatServletWebServerFactory;
@@ -41,7 +42,7 @@ record JdbcAdapter(Postbox postbox, DataSource pool) implements Adapter {
     }
 
     @Override
-    public void work(WorkRequest request) throws SQLException, InterruptedException {
+    public Optional<String> work(WorkRequest request) throws SQLException, InterruptedException {
         Handlers handlers = handlers();
         if (request.hasCalls()) {
             handlers = handlers.onWithoutTransaction("call", 1, Script::call);
@@ -53,16 +54,18 @@ record JdbcAdapter(Postbox postbox, DataSource pool) implements Adapter {
         EventConsumer consumer = postbox.consumer(pool, request.consumer(), handlers)
             .concurrency(request.concurrency()).batch(request.batch()).ownSession(request.hasOwnSession());
         request.rate().ifPresent(consumer::rate);
+        request.order().ifPresent(consumer::order);
         request.deadline("timeout").ifPresent(consumer::timeout);
         request.deadline("statement_timeout").ifPresent(consumer::statementTimeout);
         request.deadline("warn_after").ifPresent(consumer::warnAfter);
         request.deadline("shutdown_timeout").ifPresent(consumer::shutdownTimeout);
 
         if (request.endsWhenEmpty()) {
-            consumer.runUntilEmpty();
-        } else {
-            consumer.start().ended().exceptionally(Driver::die);
+            return consumer.runUntilEmpty();
         }
+
+        consumer.start().ended().exceptionally(Driver::die);
+        return Optional.empty();
     }
 
     @Override
@@ -129,6 +132,14 @@ record JdbcAdapter(Postbox postbox, DataSource pool) implements Adapter {
         public void serializable(String sql) throws SQLException {
             tx.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
             sql(sql);
+        }
+
+        @Override
+        public void elsewhere(Work work) throws SQLException {
+            postbox.outsideTransaction(() -> Transactions.of(adapter.pool()).run(separate -> {
+                work.run(adapter.session(separate));
+                return null;
+            }));
         }
 
         @Override

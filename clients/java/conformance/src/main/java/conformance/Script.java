@@ -10,7 +10,9 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
 import org.slf4j.MDC;
+import postbox.Event;
 import postbox.Message;
+import postbox.PauseConsumerException;
 import postbox.PermanentException;
 import postbox.RetryLaterException;
 
@@ -49,11 +51,24 @@ record Script(Session session) {
             case "fail" -> throw new IllegalStateException("it failed");
             case "permanent" -> throw new PermanentException("it failed");
             case "later" -> throw new RetryLaterException(Duration.ofSeconds(Long.parseLong(sql)), "not yet");
+            case "pause" -> throw new PauseConsumerException(Duration.ofSeconds(Long.parseLong(sql)), "it is down");
+            case "describe" -> describe(message);
+            case "publish" -> forward(session, sql);
+            case "elsewhere" -> session.elsewhere(separate -> forward(separate, sql));
             case "exit" -> throw new Error("the handler exits"); // no library can catch System.exit
             case "tenant" -> switchTenant(message, sql);
             case "first" -> { }
             default -> throw new IllegalArgumentException("unknown command " + verb);
         }
+    }
+
+    private void describe(Message message) throws SQLException {
+        session.insertEffect(message.eventId(), message.publishedAt().toEpochMilli() + " " + message.isBackfill());
+    }
+
+    private static void forward(Session session, String aggregateId) throws SQLException {
+        long seq = session.nextSeq("script", aggregateId);
+        session.publish(Event.of("script", aggregateId, "forwarded").withAggregateSeq(seq));
     }
 
     private void switchTenant(Message message, String tenant) throws SQLException {

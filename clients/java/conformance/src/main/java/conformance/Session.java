@@ -26,6 +26,9 @@ interface Session {
         }
     }
 
+    /** Runs the work in a separate transaction from inside a handler, and commits it. */
+    void elsewhere(Work work) throws SQLException;
+
     void insertEffect(String eventId, String detail) throws SQLException;
 
     UUID publish(Object event) throws SQLException;
@@ -45,4 +48,8 @@ interface Session {
     List<Message> published() throws SQLException;
 
     void handle(Object event) throws Exception;
+
+    interface Work {
+        void run(Session session) throws SQLException;
+    }
 }

@@ -8,6 +8,7 @@ import java.time.Duration;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.UUID;
 import javax.sql.DataSource;
 import org.springframework.beans.factory.BeanFactory;
@@ -94,7 +95,7 @@ final class SpringAdapter implements Adapter {
     }
 
     @Override
-    public void work(WorkRequest request) throws SQLException, InterruptedException {
+    public Optional<String> work(WorkRequest request) throws SQLException, InterruptedException {
         SpringApplicationBuilder application = application().properties(
             "consumer=" + request.consumer(),
             "postbox.worker.enabled=" + !request.endsWhenEmpty(),
@@ -107,6 +108,8 @@ final class SpringAdapter implements Adapter {
         }
         request.rate()
             .ifPresent(rate -> application.properties("postbox.worker.rate." + request.consumer() + "=" + rate));
+        request.order()
+            .ifPresent(order -> application.properties("postbox.worker.order." + request.consumer() + "=" + order));
         if (request.hasCalls()) {
             application.sources(Calls.class);
         }
@@ -115,8 +118,9 @@ final class SpringAdapter implements Adapter {
 
         ApplicationContext context = start(application);
         if (request.endsWhenEmpty()) {
-            context.getBean(PostboxWorkers.class).runUntilEmpty(request.consumer());
+            return context.getBean(PostboxWorkers.class).runUntilEmpty(request.consumer());
         }
+        return Optional.empty();
     }
 
     @Override
@@ -270,6 +274,19 @@ final class SpringAdapter implements Adapter {
                     status.setRollbackOnly();
                 }
             });
+        }
+
+        @Override
+        public void elsewhere(Work work) {
+            var separate = new TransactionTemplate(beans.getBean(PlatformTransactionManager.class));
+
+            postbox.outsideTransaction(() -> separate.executeWithoutResult(_ -> {
+                try {
+                    work.run(this);
+                } catch (SQLException error) {
+                    throw new IllegalStateException(error);
+                }
+            }));
         }
 
         @Override

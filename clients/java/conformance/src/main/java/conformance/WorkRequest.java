@@ -24,6 +24,10 @@ record WorkRequest(JsonNode request) {
         return Optional.ofNullable(request.path("rate").textValue());
     }
 
+    Optional<String> order() {
+        return Optional.ofNullable(request.path("order").textValue());
+    }
+
     boolean endsWhenEmpty() {
         return request.path("until_empty").asBoolean();
     }

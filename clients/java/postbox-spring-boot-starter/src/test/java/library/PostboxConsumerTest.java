@@ -72,6 +72,16 @@ class PostboxConsumerTest {
     }
 
     @Test
+    void anAnnotationOrAPropertySetsTheOrder() {
+        String isOrdered = "SELECT is_ordered::text FROM postbox.queue_consumer WHERE consumer = ?";
+
+        application(Unordered.class, UnorderedByMethod.class)
+            .run(_ -> assertThat(column(isOrdered, name)).containsExactly("false"));
+        application(Unordered.class).withPropertyValues("postbox.worker.order." + name + "=arrival")
+            .run(_ -> assertThat(column(isOrdered, name)).containsExactly("true"));
+    }
+
+    @Test
     void theAttemptsOfAMigrationStay() {
         column("SELECT postbox.declare_consumer(?, '{\"attempts_max\": 3}')", name);
 
@@ -117,6 +127,8 @@ class PostboxConsumerTest {
         assertRefused("already names the consumer", NamedTwice.class);
         assertRefused("has no handler", Empty.class);
         assertRefused("a different isolation level", TwoLevels.class);
+        assertRefused("a different order", Billing.class, UnorderedByMethod.class);
+        assertRefused("the order applies to the whole consumer", OrderOfOneHandler.class);
     }
 
     private void assertRefused(String problem, Class<?>... beans) {
@@ -158,6 +170,23 @@ class PostboxConsumerTest {
         public void bill(Message message) {}
 
         @PostboxHandler(consumer = "${consumer}_mail", type = "order.placed")
+        public void mail(Message message) {}
+    }
+
+    @PostboxConsumer(value = "${consumer}", order = "none")
+    static class Unordered {
+        @PostboxHandler(type = "order.placed")
+        public void mail(Message message) {}
+    }
+
+    static class UnorderedByMethod {
+        @PostboxHandler(consumer = "${consumer}", order = "none", type = "order.paid")
+        public void mail(Message message) {}
+    }
+
+    @PostboxConsumer("${consumer}")
+    static class OrderOfOneHandler {
+        @PostboxHandler(order = "none", type = "order.paid")
         public void mail(Message message) {}
     }
 

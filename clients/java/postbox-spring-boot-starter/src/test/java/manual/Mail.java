@@ -1,23 +1,23 @@
 package manual;
 
-import java.util.Map;
-import java.util.concurrent.ConcurrentHashMap;
+import java.time.Duration;
+import org.springframework.beans.factory.annotation.Autowired;
 import org.springframework.stereotype.Service;
 import postbox.Message;
+import postbox.PauseConsumerException;
 import postbox.spring.PostboxConsumer;
 import postbox.spring.PostboxHandler;
 
 @Service
-@PostboxConsumer("mail")
+@PostboxConsumer(value = "mail", order = "none")
 class Mail {
-    static final Map<String, String> SENT = new ConcurrentHashMap<>();
+    @Autowired MailService mails;
 
     @PostboxHandler(withoutTransaction = true)
     public void confirm(OrderPlaced order, Message message) {
-        sendMail("Thank you for order " + order.id(), message.eventId());
-    }
-
-    private static void sendMail(String text, String idempotencyKey) {
-        SENT.put(idempotencyKey, text);
+        if (mails.isOverQuota()) {
+            throw new PauseConsumerException(Duration.ofMinutes(1), "the mail service's quota is used up");
+        }
+        mails.send("Thank you for order " + order.id(), message.eventId());
     }
 }

@@ -30,6 +30,7 @@ import org.springframework.transaction.annotation.Transactional;
 import postbox.Correlation;
 import postbox.Event;
 import postbox.Message;
+import postbox.PauseConsumerException;
 import postbox.TestRelay;
 import postbox.spring.PostboxTemplate;
 import postbox.spring.PostboxTestTemplate;
@@ -49,6 +50,7 @@ class SpringTest {
     @LocalServerPort int port;
     @Autowired Shop shop;
     @Autowired Invoices invoices;
+    @Autowired MailService mails;
     @Autowired JdbcClient jdbc;
     @Autowired PostboxTemplate postbox;
     @Autowired PostboxTestTemplate tester;
@@ -65,6 +67,7 @@ class SpringTest {
     @BeforeEach
     void reset() {
         TestDatabase.clear();
+        mails.isOverQuota = false;
     }
 
     @Test
@@ -94,7 +97,21 @@ class SpringTest {
 
         String eventId = relay.drain().getFirst().eventId();
         assertThat(column("SELECT order_id FROM invoices")).containsExactly("43");
-        assertThat(Mail.SENT).containsEntry(eventId, "Thank you for order 43");
+        assertThat(mails.sent).containsEntry(eventId, "Thank you for order 43");
+    }
+
+    @Test
+    @Transactional
+    void theTestRelayThrowsAPauseAndThenRetries() throws Exception {
+        TestRelay relay = tester.relay();
+        shop.place(44, 10);
+
+        mails.isOverQuota = true;
+        assertThatThrownBy(relay::drain).isInstanceOf(PauseConsumerException.class);
+
+        mails.isOverQuota = false;
+        relay.drain();
+        assertThat(mails.sent).containsValue("Thank you for order 44");
     }
 
     @Test

@@ -4,7 +4,7 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.time.Duration;
-import java.util.Objects;
+import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.CompletableFuture;
@@ -54,7 +54,9 @@ final class Attempt {
             enter(Step.BEGINNING);
             if (!hasTransaction) {
                 enter(Step.HANDLING);
-                runHandler(null, current);
+                if (!current.isRepeat()) { // no rebuild can undo an external call, so it is not made again
+                    runHandler(null, current);
+                }
             } else if (settings.transactions() instanceof JdbcTransactions plain) {
                 try (Connection borrowed = plain.dataSource().getConnection()) {
                     adopt(borrowed); // on MySQL, leaving autocommit mode is already a round trip
@@ -194,15 +196,29 @@ final class Attempt {
         handle = new Handle(tx);
     }
 
+    /** A framework's flush and its callbacks before the commit can publish too, so they run after each part. */
     private void runHandlers() throws Exception {
-        handle.lend(lent -> settings.runHandler(lent, tx -> {
-            for (Message message : lease.messages()) {
+        handle.lend(lent -> {
+            for (List<Message> part : lease.parts()) {
+                if (part.getFirst().isRepeat()) {
+                    Repeats.run(lent, tx -> runPart(tx, part));
+                } else {
+                    runPart(lent, part);
+                }
+            }
+            return null;
+        });
+    }
+
+    private Void runPart(Connection lent, List<Message> part) throws Exception {
+        return settings.runHandler(lent, tx -> {
+            for (Message message : part) {
                 handle.checkAlive();
                 current = message;
                 runHandler(tx, message);
             }
             return null;
-        }));
+        });
     }
 
     /** The transaction is null if the handler has none. */
@@ -300,7 +316,14 @@ final class Attempt {
 
     /** Keeps the first error, because later ones follow from it. */
     private synchronized void fail(Throwable error) {
-        failure = Objects.requireNonNullElse(failure, error);
+        if (failure != null) {
+            return;
+        }
+
+        failure = error;
+        if (Failures.requestedPause(error).isPresent()) {
+            worker.held.pauseFor(lease);
+        }
     }
 
     enum Step { BEGINNING, HANDLING, CLOSING }

@@ -14,7 +14,6 @@ import java.util.WeakHashMap;
 import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
 import postbox.internal.Throwables;
-import postbox.internal.Upgrade;
 
 /** Takes leases for all of a worker's slots, and sends its heartbeats. */
 final class Dispatcher {
@@ -96,7 +95,8 @@ final class Dispatcher {
 
         boolean isMySql = missing.getErrorCode() != 0; // PostgreSQL has no error numbers
         String problem = "the queue is missing or older than the library; hint: run `postbox migrate`"
-            + (isMySql ? ", or grant EXECUTE on `declare_worker`" : "") + ", and " + Upgrade.POINTER;
+            + (isMySql ? ", or grant EXECUTE on `join_queue`" : "")
+            + ", and see \"Upgrading from 0.7.0\" in the changelog";
         if (settings.endsWhenEmpty()) {
             throw new NotInstalledException(problem, missing.getSQLState(), missing);
         }
@@ -110,6 +110,7 @@ final class Dispatcher {
 
     /** Calls the database if there is a reason to, and returns whether that gave any lease. */
     private boolean step(Duration pause) throws SQLException, InterruptedException {
+        long generation = held.generation();
         boolean hasDropped = held.dropOverdue();
         int wanted = hasDropped ? 0 : Math.min(held.wanted(), LEASES_MAX);
         boolean hasNews = hasDropped || !held.unconfirmedEvents().isEmpty();
@@ -132,9 +133,12 @@ final class Dispatcher {
         quiet = settings.endsWhenEmpty() ? Duration.ZERO : reply.quiet();
 
         List<Lease> leases = reply.leases();
-        held.add(leases);
+        held.add(leases, generation);
 
-        if (reply.isDrained()) {
+        if (reply.obstacle() != null) {
+            worker.fail(new ObstacleException(reply.obstacle()));
+        } else if (reply.isDrained()) {
+            worker.pauseReason = reply.paused();
             worker.stop();
         }
 
@@ -188,6 +192,9 @@ final class Dispatcher {
 
         ReceiveQueue.Reply reply = worker.queue.dispatch(connection, report, wanted, mayEnd);
         held.confirm(report, reply);
+        if (reply.paused() != null && held.withdraw()) {
+            worker.wake.release();
+        }
         if (reply.warnings() != null) {
             logNewWarnings(reply.warnings());
         }
@@ -199,7 +206,7 @@ final class Dispatcher {
         for (ReceiveQueue.Warning warning : warnings) {
             List<String> key = List.of(warning.code(), warning.subject());
             if (!warned.contains(key)) {
-                worker.warn(warning.text() + " [" + warning.code() + "]");
+                worker.log(warning.level(), warning.text() + " [" + warning.code() + "]");
             }
             present.add(key);
         }

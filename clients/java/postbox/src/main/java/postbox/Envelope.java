@@ -4,6 +4,7 @@ import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import java.net.URLDecoder;
+import java.time.Instant;
 import java.util.Base64;
 import java.util.HashMap;
 import java.util.Locale;
@@ -150,7 +151,7 @@ final class Envelope {
             version == null ? 1 : version.intValue(),
             Objects.requireNonNullElse(contentType, "application/json"));
         headers.keySet().removeAll(CONSUMED);
-        return new Message(metadata, headers, isTombstone ? null : body, 0, json);
+        return new Message(metadata, headers, isTombstone ? null : body, Message.Delivery.first(Instant.now()), json);
     }
 
     /** Returns the first of these headers that is present, or null. */

@@ -3,6 +3,7 @@ package postbox;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.Objects;
+import java.util.Optional;
 import javax.sql.DataSource;
 import postbox.internal.Upgrade;
 
@@ -34,6 +35,7 @@ public final class EventConsumer {
     private Transactions transactions;
     private RetryPolicy retry = RetryPolicy.create();
     private String rate;
+    private String order;
     private int concurrency = CONCURRENCY_DEFAULT_MAX;
     private boolean isConcurrencyFromPool = true;
     private int batch = 1;
@@ -72,6 +74,16 @@ public final class EventConsumer {
      */
     public EventConsumer rate(String limit) {
         rate = Objects.requireNonNull(limit);
+        return this;
+    }
+
+    /**
+     * Sets whether events wait for each other. The default, {@code "arrival"}, applies each aggregate's events in
+     * order. With {@code "none"}, no event waits for another one, not even for a failed or dead event. Use it for mail,
+     * and for other handlers whose events are independent. The database validates the value when the worker starts.
+     */
+    public EventConsumer order(String mode) {
+        order = Objects.requireNonNull(mode);
         return this;
     }
 
@@ -227,14 +239,19 @@ public final class EventConsumer {
     }
 
     /**
-     * Applies events until none is due, for tests and cron jobs. It does not wait for later retries.
+     * Applies events until none is due, for tests and cron jobs. It first waits for the relay to deliver the events
+     * that were committed before this call. It does not wait for later retries.
      *
+     * @return the reason if a handler has paused the consumer, and otherwise nothing
+     * @throws ObstacleException if committed events cannot reach the consumer, for example because no relay runs
      * @throws NotInstalledException if the queue is missing or older than this library
      * @throws SQLException as {@link #run} does, and after an outage as long as the statement timeout
      * @throws InterruptedException after a graceful shutdown, if the calling thread was interrupted
      */
-    public void runUntilEmpty() throws SQLException, InterruptedException {
-        launch(Mode.UNTIL_EMPTY).awaitEnd();
+    public Optional<String> runUntilEmpty() throws SQLException, InterruptedException {
+        Worker worker = launch(Mode.UNTIL_EMPTY);
+        worker.awaitEnd();
+        return worker.pauseReason();
     }
 
     WorkerSettings settings(boolean endsWhenEmpty) {
@@ -245,7 +262,8 @@ public final class EventConsumer {
         boolean sharesPool = isConcurrencyFromPool && handlers.hasAnyWithTransaction();
         return new WorkerSettings(
             postbox, dataSource, transactions, consumer, handlers, name, concurrency, sharesPool, batch, pollInterval,
-            listens, ownSession, timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, retry, rate);
+            listens, ownSession, timeout, statementTimeout, warnAfter, shutdownTimeout, endsWhenEmpty, retry, rate,
+            order);
     }
 
     private Worker launch(Mode mode) {

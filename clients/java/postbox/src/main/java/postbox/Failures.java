@@ -108,8 +108,14 @@ final class Failures {
             .reduce((_, inner) -> inner);
     }
 
+    static Optional<PauseConsumerException> requestedPause(Throwable error) {
+        return causes(error, PauseConsumerException.class).findFirst();
+    }
+
+    /** Returns the delay of a pause, or else that of a request to try later. */
     static Optional<Duration> requestedDelay(Throwable error) {
-        return causes(error, RetryLaterException.class).findFirst().map(RetryLaterException::delay);
+        return requestedPause(error).map(PauseConsumerException::delay)
+            .or(() -> causes(error, RetryLaterException.class).findFirst().map(RetryLaterException::delay));
     }
 
     /** Returns the SQLSTATE, or null. A handler's exception can override that method with one that fails. */

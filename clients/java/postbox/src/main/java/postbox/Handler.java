@@ -7,7 +7,8 @@ import java.sql.Connection;
 public interface Handler<T> {
     /**
      * Applies the event. The writes on {@code tx} commit together with the record that the event is applied, so do not
-     * commit or roll back. An exception rolls back and uses an attempt, unless it is a {@link RetryLaterException}.
+     * commit or roll back. An exception rolls back and uses an attempt, unless it is a {@link RetryLaterException}
+     * or a {@link PauseConsumerException}.
      * The worker cancels a handler by interrupting its thread. {@code tx} stops working when the handler ends.
      *
      * @param message the event's id, headers and other metadata

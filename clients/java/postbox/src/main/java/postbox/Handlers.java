@@ -6,7 +6,7 @@ import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
-import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicReference;
 
 /**
@@ -73,7 +73,7 @@ public final class Handlers {
 
     /**
      * Adds a handler that holds no connection while it runs, for mail and other external calls. It runs at least once,
-     * in order per aggregate. Its consumer's batch must be 1.
+     * but a rebuild does not call it again for an applied event. Its consumer's batch must be 1.
      *
      * @throws IllegalArgumentException if the class is no event, or its type and version already have a handler
      */
@@ -147,17 +147,24 @@ public final class Handlers {
             return;
         }
 
-        AtomicInteger unfinished = new AtomicInteger();
+        AtomicBoolean hasStarted = new AtomicBoolean();
+        AtomicBoolean hasReturned = new AtomicBoolean();
         AtomicReference<Exception> failure = new AtomicReference<>();
         Middleware.Next next = () -> {
-            unfinished.incrementAndGet();
+            // A second run would repeat the writes of the first in the same transaction.
+            if (hasStarted.getAndSet(true)) {
+                throw new IllegalStateException("a middleware called next twice; "
+                    + "hint: let the first call's exception propagate, and the consumer retries the event",
+                    failure.get());
+            }
+
             try {
                 runFrom(index + 1, handler, tx, message);
             } catch (Exception error) {
                 failure.set(error);
                 throw error;
             }
-            unfinished.decrementAndGet();
+            hasReturned.set(true);
         };
 
         if (handler instanceof External) {
@@ -166,7 +173,7 @@ public final class Handlers {
             middleware.get(index).around(tx, message, next);
         }
 
-        if (unfinished.get() > 0) {
+        if (hasStarted.get() && !hasReturned.get()) {
             throw new IllegalStateException("a middleware returned although its handler has not", failure.get());
         }
     }

@@ -7,6 +7,7 @@ import java.util.HashMap;
 import java.util.HashSet;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Set;
 import java.util.function.IntSupplier;
 
@@ -32,10 +33,16 @@ final class HeldLeases {
     private final Map<String, Lease> done = new HashMap<>();
     /** Failures that a stopping worker could not record. They must expire, and not return as if never begun. */
     private final Set<String> abandoned = new HashSet<>();
+    /** The leases whose handlers have asked for a pause that the database has not stored yet. */
+    private final Set<String> pausing = new HashSet<>();
     private final Deque<Stopwatch> finished = new ArrayDeque<>();
     private Stopwatch sinceCheck = Stopwatch.start();
     private Stopwatch sinceRenewal = Stopwatch.start();
     private Duration term = Duration.ZERO;
+    /** Grows with each sign of a pause. A lease that was requested in an earlier generation must not begin. */
+    private long generation;
+    /** Whether a pause has dropped leases since the last call of {@link #dropOverdue}. */
+    private boolean hasWithdrawn;
     private boolean isStopping;
     private boolean isClosed;
 
@@ -43,7 +50,17 @@ final class HeldLeases {
         this.concurrency = concurrency;
     }
 
-    synchronized void add(List<Lease> leases) {
+    synchronized long generation() {
+        return generation;
+    }
+
+    /** Takes the leases of a call that was decided on in the generation {@code requestedIn}. */
+    synchronized void add(List<Lease> leases, long requestedIn) {
+        if (requestedIn != generation) {
+            hasWithdrawn |= !leases.isEmpty();
+            return;
+        }
+
         for (Lease lease : leases) {
             waiting.add(new Waiting(lease, Stopwatch.start()));
             notify();
@@ -64,8 +81,28 @@ final class HeldLeases {
         return lease;
     }
 
-    synchronized void begin(Lease lease) {
-        running.put(lease.id(), Stopwatch.start());
+    /** Returns false if a pause has withdrawn the lease while its slot waited for a connection. */
+    synchronized boolean begin(Lease lease) {
+        return running.replace(lease.id(), null, Stopwatch.start());
+    }
+
+    /** States that the lease's handler has asked for a pause. The worker wants no lease until that one has finished. */
+    synchronized void pauseFor(Lease lease) {
+        pausing.add(lease.id());
+        withdraw();
+    }
+
+    /**
+     * Gives up every lease that has not begun, including those of a call that is in flight. Returns whether any lease
+     * must go back to the queue.
+     */
+    synchronized boolean withdraw() {
+        generation++;
+
+        hasWithdrawn |= !waiting.isEmpty();
+        waiting.clear();
+        hasWithdrawn |= running.values().removeIf(Objects::isNull);
+        return hasWithdrawn;
     }
 
     /** Makes the dispatcher ask about the lease from now on, and returns whether it is known to be lost. */
@@ -93,6 +130,7 @@ final class HeldLeases {
         running.remove(lease.id());
         watched.remove(lease.id());
         lost.remove(lease.id());
+        pausing.remove(lease.id());
 
         finished.add(Stopwatch.start());
         if (finished.size() > AHEAD_MAX) {
@@ -100,16 +138,18 @@ final class HeldLeases {
         }
     }
 
-    /** Returns whether any was dropped. */
+    /** Returns whether any lease must go back to the queue. */
     synchronized boolean dropOverdue() {
-        return waiting.removeIf(one -> isStopping || one.since().hasReached(WAIT_MAX));
+        boolean hasDropped = waiting.removeIf(one -> isStopping || one.since().hasReached(WAIT_MAX)) || hasWithdrawn;
+        hasWithdrawn = false;
+        return hasDropped;
     }
 
     synchronized int wanted() {
         finished.removeIf(since -> since.hasReached(AHEAD_WINDOW));
         int allowance = finished.size();
 
-        if (isStopping || waiting.size() > allowance / 2) {
+        if (isStopping || !pausing.isEmpty() || waiting.size() > allowance / 2) {
             return 0;
         }
         return Math.max(0, concurrency.getAsInt() + allowance - size());

@@ -19,5 +19,17 @@ record Lease(String id, List<Message> messages) {
         return leases;
     }
 
+    /** Splits the events wherever repeats and first deliveries meet, which can happen in a batch on MySQL. */
+    List<List<Message>> parts() {
+        List<List<Message>> parts = new ArrayList<>();
+        for (Message message : messages) {
+            if (parts.isEmpty() || parts.getLast().getFirst().isRepeat() != message.isRepeat()) {
+                parts.add(new ArrayList<>());
+            }
+            parts.getLast().add(message);
+        }
+        return parts;
+    }
+
     record Row(String lease, Message message) {}
 }

@@ -20,7 +20,9 @@ record LeaseFailure(Kind kind, Throwable error, String eventId) {
     /** Takes the kind of an error that the library does not know. */
     static LeaseFailure of(Throwable error, Kind otherwise, String eventId) {
         Kind kind = otherwise;
-        if (Failures.requestedDelay(error).isPresent()) {
+        if (Failures.requestedPause(error).isPresent()) {
+            kind = Kind.PAUSE;
+        } else if (Failures.requestedDelay(error).isPresent()) {
             kind = Kind.LATER;
         } else if (otherwise == Kind.ERROR && Failures.isOptimisticLock(error)) {
             kind = Kind.STALE;
@@ -38,11 +40,21 @@ record LeaseFailure(Kind kind, Throwable error, String eventId) {
      */
     String reason() {
         boolean isBug = error instanceof RuntimeException || error instanceof Error || error instanceof SQLException;
-        boolean isRoutine = kind == Kind.LATER || kind == Kind.UNHANDLED || kind == Kind.NOT_BEGUN;
+        boolean isRoutine = isDelayed() || kind == Kind.UNHANDLED || kind == Kind.NOT_BEGUN;
         String frames = isBug && !isRoutine ? frames() : "";
 
-        String message = Throwables.describe(error);
+        String message = kind == Kind.PAUSE ? pauseReason() : Throwables.describe(error);
         return message.substring(0, Math.min(message.length(), REASON_CHARS_MAX - frames.length())) + frames;
+    }
+
+    /** Whether the handler has asked for a delay, of its event or of its consumer. */
+    boolean isDelayed() {
+        return kind == Kind.LATER || kind == Kind.PAUSE;
+    }
+
+    /** Operators read this text in {@code postbox status}, so it names neither a class nor a cause. */
+    private String pauseReason() {
+        return Failures.requestedPause(error).map(Throwable::getMessage).orElse("").replace("\0", "\\0");
     }
 
     /** Returns the root cause's innermost frames of each vendor, such as {@code org.hibernate}. */
@@ -69,7 +81,7 @@ record LeaseFailure(Kind kind, Throwable error, String eventId) {
         return delay.getSeconds() + delay.getNano() / 1e9;
     }
 
-    enum Kind { NOT_BEGUN, ENDED, LATER, STALE, PERMANENT, UNHANDLED, ERROR, EXTERNAL }
+    enum Kind { NOT_BEGUN, ENDED, LATER, PAUSE, STALE, PERMANENT, UNHANDLED, ERROR, EXTERNAL }
 
     /** The note may be null. */
     record Outcome(String name, String note, boolean isDead) {

@@ -3,6 +3,9 @@ package postbox;
 import com.fasterxml.jackson.databind.JsonNode;
 import java.sql.ResultSet;
 import java.sql.SQLException;
+import java.time.Instant;
+import java.time.OffsetDateTime;
+import java.time.temporal.ChronoUnit;
 import java.util.HexFormat;
 import java.util.Map;
 import java.util.Optional;
@@ -13,35 +16,46 @@ public final class Message {
     private final Metadata metadata;
     private final Map<String, String> headers;
     private final byte[] payload;
-    private final int attempts;
+    private final Delivery delivery;
     private final Json json;
     private final String consumer;
 
-    Message(Metadata metadata, Map<String, String> headers, byte[] payload, int attempts, Json json) {
-        this(metadata, headers, payload, attempts, json, "");
+    Message(Metadata metadata, Map<String, String> headers, byte[] payload, Delivery delivery, Json json) {
+        this(metadata, headers, payload, delivery, json, "");
     }
 
     private Message(
-            Metadata metadata, Map<String, String> headers, byte[] payload, int attempts, Json json, String consumer) {
+            Metadata metadata, Map<String, String> headers, byte[] payload, Delivery delivery, Json json,
+            String consumer) {
         this.metadata = metadata;
         this.headers = Map.copyOf(headers);
         this.payload = payload;
-        this.attempts = attempts;
+        this.delivery = delivery;
         this.json = json;
         this.consumer = consumer;
     }
 
     /** Reads a row with the columns of {@code dispatch_leases} on MySQL. */
-    static Message read(ResultSet row, Json json) throws SQLException {
+    static Message readLeased(ResultSet row, Json json) throws SQLException {
+        return read(row, Delivery.read(row.getInt("attempts"), Json.readOwn(row.getString("status"))), json);
+    }
+
+    /** Reads a row of the outbox, whose column {@code created_us} has the microseconds since 1970. */
+    static Message readPublished(ResultSet row, Json json) throws SQLException {
+        Instant createdAt = Instant.EPOCH.plus(row.getLong("created_us"), ChronoUnit.MICROS);
+        return read(row, Delivery.first(createdAt), json);
+    }
+
+    private static Message read(ResultSet row, Delivery delivery, Json json) throws SQLException {
         var metadata = new Metadata(row.getString("event_id"), row.getString("event_type"),
             row.getString("aggregate_type"), row.getString("aggregate_id"), Sql.nullableLong(row, "aggregate_seq"),
             row.getInt("schema_version"), row.getString("content_type"));
         Map<String, String> headers = Json.headers(row.getString("headers"));
-        return new Message(metadata, headers, row.getBytes("payload"), row.getInt("attempts"), json);
+        return new Message(metadata, headers, row.getBytes("payload"), delivery, json);
     }
 
     /** Reads an element of the array that {@code dispatch_leases} returns on PostgreSQL. */
-    static Message read(JsonNode row, Json json) {
+    static Message readLeased(JsonNode row, Json json) {
         Long seq = row.hasNonNull("aggregate_seq") ? Long.valueOf(row.get("aggregate_seq").textValue()) : null;
         var metadata = new Metadata(row.get("event_id").textValue(), row.get("event_type").textValue(),
             row.get("aggregate_type").textValue(), row.get("aggregate_id").textValue(), seq,
@@ -49,12 +63,12 @@ public final class Message {
 
         Map<String, String> headers = Json.headers(row.get("headers").textValue());
         byte[] payload = row.hasNonNull("payload") ? HexFormat.of().parseHex(row.get("payload").textValue()) : null;
-        return new Message(metadata, headers, payload, row.get("attempts").intValue(), json);
+        return new Message(metadata, headers, payload, Delivery.read(row.get("attempts").intValue(), row), json);
     }
 
     /** Returns a copy that names the consumer. */
     Message of(String receiver) {
-        return new Message(metadata, headers, payload, attempts, json, receiver);
+        return new Message(metadata, headers, payload, delivery, json, receiver);
     }
 
     /** Returns the consumer whose worker has taken the event. It is empty outside a worker. */
@@ -109,7 +123,25 @@ public final class Message {
 
     /** Returns the number of earlier attempts that failed. It is 0 outside a worker. */
     public int attempts() {
-        return attempts;
+        return delivery.attempts();
+    }
+
+    /**
+     * Returns when the event was written to the outbox. For a broker's message that a receiver has stored, it is the
+     * message's time, or else its arrival. After {@link Postbox#decode}, it is the time of that call.
+     */
+    public Instant publishedAt() {
+        return delivery.publishedAt();
+    }
+
+    /** Returns whether the event comes from a backfill, such as {@code consumers add --since}, or from a rebuild. */
+    public boolean isBackfill() {
+        return delivery.isBackfill();
+    }
+
+    /** Whether a rebuild delivers the event again, which repeats only the handler's own writes. */
+    boolean isRepeat() {
+        return delivery.isRepeat();
     }
 
     /**
@@ -139,4 +171,18 @@ public final class Message {
     record Metadata(
         String eventId, String eventType, String aggregateType, String aggregateId, Long aggregateSeq,
         int schemaVersion, String contentType) {}
+
+    /** What the queue knows about the event. */
+    record Delivery(int attempts, Instant publishedAt, boolean isBackfill, boolean isRepeat) {
+        /** Describes an event that does not come from the queue. */
+        static Delivery first(Instant publishedAt) {
+            return new Delivery(0, publishedAt, false, false);
+        }
+
+        private static Delivery read(int attempts, JsonNode values) {
+            Instant publishedAt = OffsetDateTime.parse(values.get("published_at").textValue()).toInstant();
+            return new Delivery(
+                attempts, publishedAt, values.get("is_backfill").asBoolean(), values.get("is_repeat").asBoolean());
+        }
+    }
 }

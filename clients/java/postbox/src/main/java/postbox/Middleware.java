@@ -19,7 +19,11 @@ public interface Middleware {
     /** The remaining middleware and the handler. */
     @FunctionalInterface
     interface Next {
-        /** Runs them, and throws whatever they throw. */
+        /**
+         * Runs them, and throws whatever they throw.
+         *
+         * @throws IllegalStateException at a second call, which would repeat the handler's writes
+         */
         void run() throws Exception;
     }
 }

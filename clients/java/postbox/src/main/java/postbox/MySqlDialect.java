@@ -49,6 +49,10 @@ final class MySqlDialect implements Dialect {
             checkLength("destination", row.event().destination);
         }
 
+        if (Repeats.includes(tx)) {
+            return; // the event's first delivery has already published these events
+        }
+
         ownerCheck.requireForWriter(tx);
         lockAggregates(tx, rows);
 
@@ -123,16 +127,29 @@ final class MySqlDialect implements Dialect {
 
     @Override
     public long nextSeq(Connection tx, String aggregateType, String aggregateId) throws SQLException {
+        byte[] key = key(aggregateType, aggregateId);
+        if (Repeats.includes(tx)) {
+            return peekSeq(tx, key);
+        }
+
         ownerCheck.requireForWriter(tx);
 
         String table = name("outbox_sequence");
-        byte[] key = key(aggregateType, aggregateId);
         String draw = """
             INSERT INTO %s (aggregate_key, drawn) VALUES (%s, 1)
             ON DUPLICATE KEY UPDATE drawn = greatest(drawn, coalesce(published, 0)) + 1""";
         lock(tx, draw.formatted(table, KEY), key);
         String read = "SELECT drawn FROM %s WHERE aggregate_key = %s FOR UPDATE";
         return Long.parseLong(Sql.text(tx, read.formatted(table, KEY), key));
+    }
+
+    /** Returns the aggregate's next number without drawing it. */
+    private long peekSeq(Connection tx, byte[] key) throws SQLException {
+        String peek = """
+            SELECT coalesce(max(greatest(drawn, coalesce(published, 0))), 0) + 1
+            FROM %s
+            WHERE aggregate_key = %s""";
+        return Long.parseLong(Sql.text(tx, peek.formatted(name("outbox_sequence"), KEY), key));
     }
 
     @Override

@@ -3,6 +3,7 @@ package postbox;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.SQLException;
+import java.time.Instant;
 import java.util.List;
 import java.util.Objects;
 
@@ -22,10 +23,14 @@ public final class PostboxTester {
     public List<Message> published(Connection tx) throws SQLException {
         String sql = """
             SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
-              headers, coalesce(convert_to(payload::text, 'UTF8'), payload_binary) AS payload, 0 AS attempts
-            FROM %s WHERE txid = pg_current_xact_id() ORDER BY id""";
+              headers, coalesce(convert_to(payload::text, 'UTF8'), payload_binary) AS payload,
+              (extract(epoch FROM created_at) * 1000000)::int8 AS created_us
+            FROM %s
+            WHERE txid = pg_current_xact_id()
+            ORDER BY id""";
+        Sql.Reader<Message> reader = row -> Message.readPublished(row, postbox.json);
         return postbox.callPostgres(tx, "outbox",
-            dialect -> Sql.query(tx, sql.formatted(dialect.name("outbox")), row -> Message.read(row, postbox.json)));
+            dialect -> Sql.query(tx, sql.formatted(dialect.name("outbox")), reader));
     }
 
     /**
@@ -62,7 +67,7 @@ public final class PostboxTester {
 
         var metadata = new Message.Metadata(row.id().toString(), fields.eventType, fields.aggregateType,
             fields.aggregateId, fields.aggregateSeq, fields.schemaVersion, row.contentType());
-        return new Message(metadata, row.headers(), row.payload(), 0, reader);
+        return new Message(metadata, row.headers(), row.payload(), Message.Delivery.first(Instant.now()), reader);
     }
 
     private static Transactions.Work<Void, Exception> dispatch(Handlers handlers, Message message) {

@@ -1,6 +1,7 @@
 package postbox;
 
 import com.fasterxml.jackson.databind.JsonNode;
+import java.lang.System.Logger.Level;
 import java.net.InetAddress;
 import java.net.UnknownHostException;
 import java.sql.Connection;
@@ -42,8 +43,9 @@ final class ReceiveQueue {
     }
 
     /**
-     * Stores the consumer, its event types, its retry policy and its rate. If the queue is missing or older than this
-     * library, it returns the database's error. Throwing that would cost the pool a connection at each try.
+     * Stores the consumer, its event types, its retry policy, its rate and its order. If the queue is missing or older
+     * than this library, it returns the database's error. Throwing that would cost the pool a connection at each
+     * try.
      */
     Optional<SQLException> declare(Connection connection) throws SQLException {
         Map<String, Object> options = settings.retry().toOptions();
@@ -54,6 +56,9 @@ final class ReceiveQueue {
         if (settings.rate() != null) {
             options.put("rate", settings.rate());
         }
+        if (settings.order() != null) {
+            options.put("order", settings.order());
+        }
 
         // The commit shares the round trip, so a connection that goes silent holds no lock. MySQL sets its own level.
         boolean isPostgres = isPostgres(connection);
@@ -63,7 +68,7 @@ final class ReceiveQueue {
             if (!isPostgres) {
                 settings.postbox().ownerCheck.require(connection, settings.consumer());
             }
-            query(connection, sql, "declare_worker", _ -> null, settings.consumer(), Json.writeOwn(options));
+            query(connection, sql, "join_queue", _ -> null, settings.consumer(), Json.writeOwn(options));
             return Optional.empty();
         } catch (SQLException error) {
             if (OwnerCheck.isDenial(error) || !Failures.isMissingRoutine(error)) {
@@ -95,8 +100,7 @@ final class ReceiveQueue {
             throws SQLException {
         Optional<SQLException> cause = hasTransaction ? Failures.databaseCause(failure.error()) : Optional.empty();
         String kind = failure.kind().name().toLowerCase(Locale.ROOT);
-        boolean isLater = failure.kind() == LeaseFailure.Kind.LATER;
-        String code = isLater ? failure.eventId() : cause.map(Failures::state).orElse("");
+        String code = failure.isDelayed() ? failure.eventId() : cause.map(Failures::state).orElse("");
         int number = cause.map(Failures::code).orElse(0);
 
         return query(connection, "CALL %s(?, ?, ?, ?, ?, ?)", "fail_lease",
@@ -140,7 +144,7 @@ final class ReceiveQueue {
             if (isPostgres) {
                 rows.addAll(parse(row.getString("events")));
             } else if (row.getString("lease") != null) {
-                rows.add(leased(row.getString("lease"), Message.read(row, settings.postbox().json)));
+                rows.add(leased(row.getString("lease"), Message.readLeased(row, settings.postbox().json)));
             }
             return row.getString("status");
         };
@@ -157,14 +161,16 @@ final class ReceiveQueue {
         Duration term = Duration.ofMillis(status.get("lease_ms").longValue());
         Duration quiet = Duration.ofMillis(status.path("wait_ms").longValue());
         List<Warning> warnings = status.hasNonNull("warnings") ? readWarnings(status.get("warnings")) : null;
-        return new Reply(Lease.group(rows), lost, status.get("is_drained").booleanValue(), term, quiet, warnings);
+        return new Reply(Lease.group(rows), lost, status.get("is_drained").booleanValue(), term, quiet, warnings,
+            status.path("paused").textValue(), status.path("obstacle").textValue());
     }
 
     private static List<Warning> readWarnings(JsonNode list) {
         List<Warning> warnings = new ArrayList<>();
         for (JsonNode item : list) {
+            Level level = "error".equals(item.path("level").textValue()) ? Level.ERROR : Level.WARNING;
             warnings.add(new Warning(
-                item.get("code").textValue(), item.get("subject").textValue(), item.get("text").textValue()));
+                item.get("code").textValue(), item.get("subject").textValue(), item.get("text").textValue(), level));
         }
         return warnings;
     }
@@ -172,7 +178,7 @@ final class ReceiveQueue {
     private List<Lease.Row> parse(String events) {
         List<Lease.Row> rows = new ArrayList<>();
         for (JsonNode row : Json.readOwn(events)) {
-            rows.add(leased(row.get("lease").textValue(), Message.read(row, settings.postbox().json)));
+            rows.add(leased(row.get("lease").textValue(), Message.readLeased(row, settings.postbox().json)));
         }
         return rows;
     }
@@ -214,12 +220,13 @@ final class ReceiveQueue {
     /**
      * The term is the time for which the worker's leases are safe without another call. {@code warnings} has all of the
      * database's present warnings, and is null if this reply does not list them. {@code quiet} is for how long a worker
-     * that listens has no reason to call, and is zero if the database names no time.
+     * that listens has no reason to call, and is zero if the database names no time. {@code paused} is the reason of a
+     * handler's pause, and {@code obstacle} says why a run until empty cannot apply all events. Both may be null.
      */
     record Reply(
         List<Lease> leases, List<String> lost, boolean isDrained, Duration term, Duration quiet,
-        List<Warning> warnings) {}
+        List<Warning> warnings, String paused, String obstacle) {}
 
     /** A message from the database for the worker's log. The code and the subject identify the warning. */
-    record Warning(String code, String subject, String text) {}
+    record Warning(String code, String subject, String text, Level level) {}
 }

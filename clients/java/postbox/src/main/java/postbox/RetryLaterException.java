@@ -4,8 +4,8 @@ import java.time.Duration;
 import java.util.Objects;
 
 /**
- * Thrown by a handler to get its event again later, without using an attempt. Throw it for an outage of something that
- * the handler calls. In a batch, only this event and its aggregate's later events wait.
+ * Thrown by a handler to get its event again later, without using an attempt. Only this event and its aggregate's later
+ * events wait. To make all of the consumer's events wait, throw {@link PauseConsumerException}.
  */
 public final class RetryLaterException extends RuntimeException {
     private static final long serialVersionUID = 1L;

@@ -45,7 +45,7 @@ public final class RetryPolicy {
         return with("dead_blocks", blocks);
     }
 
-    /** Returns a copy of the values, by their names in the routine {@code declare_worker}. */
+    /** Returns a copy of the values, by their names in the routine {@code join_queue}. */
     Map<String, Object> toOptions() {
         return new TreeMap<>(options);
     }

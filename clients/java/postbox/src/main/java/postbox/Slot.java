@@ -33,12 +33,11 @@ final class Slot {
     private void run(Attempt attempt, Lease lease) throws InterruptedException {
         try {
             boolean mayBegin = attempt.hasTransaction ? awaitConnection() : !worker.held.hasExpired();
-            if (!mayBegin) {
+            if (!mayBegin || !worker.held.begin(lease)) {
                 worker.held.finish(lease); // the database returns a lease that is not held
                 return;
             }
 
-            worker.held.begin(lease);
             runOnNewThread(attempt, lease);
         } finally {
             release(attempt);

@@ -25,7 +25,7 @@ public final class TestRelay {
     private static final int EVENTS_MAX = 10_000;
     private static final String EVENTS = """
         SELECT id, event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
-          headers, 0 AS attempts, coalesce(%s, payload_binary) AS payload, %s AS delay_ms
+          headers, coalesce(%s, payload_binary) AS payload, %s AS created_us, %s AS delay_ms
         FROM %s
         WHERE id > ?
         ORDER BY id""";
@@ -133,7 +133,7 @@ public final class TestRelay {
 
     private List<Row> read(long afterId) throws SQLException {
         return inTransaction(workers.getFirst(), tx -> Sql.query(tx, query(postbox.dialect(tx)), row -> {
-            Message message = Message.read(row, postbox.json);
+            Message message = Message.readPublished(row, postbox.json);
             Duration published = publishedAt.computeIfAbsent(message.eventId(), _ -> clock);
             return new Row(row.getLong("id"), message, published.plusMillis(Math.max(0, row.getLong("delay_ms"))));
         }, afterId));
@@ -143,10 +143,13 @@ public final class TestRelay {
         String table = dialect.name("outbox");
         return switch (dialect) {
             case PostgresDialect _ -> EVENTS.formatted("convert_to(payload::text, 'UTF8')",
+                "(extract(epoch FROM created_at) * 1000000)::int8",
                 "floor(extract(epoch FROM available_at - statement_timestamp()) * 1000)::int8", table);
             case MySqlDialect _ -> EVENTS.formatted("CAST(payload AS BINARY)",
+                "timestampdiff(MICROSECOND, '1970-01-01 00:00:00', created_at)",
                 "timestampdiff(MICROSECOND, utc_timestamp(6), available_at) DIV 1000", table);
             case SqliteDialect _ -> EVENTS.formatted("CAST(payload AS BLOB)",
+                "created_at * 1000",
                 "available_at - CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER)", table);
         };
     }

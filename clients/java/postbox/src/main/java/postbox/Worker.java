@@ -2,6 +2,7 @@ package postbox;
 
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.Optional;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.CompletionStage;
@@ -73,6 +74,11 @@ public final class Worker implements AutoCloseable {
         } finally {
             close();
         }
+    }
+
+    /** Returns the reason if a handler's pause has ended this run until empty. */
+    Optional<String> pauseReason() {
+        return Optional.ofNullable(state.pauseReason);
     }
 
     private void run() {

@@ -39,6 +39,8 @@ final class WorkerState {
     final CompletableFuture<Void> stopping = new CompletableFuture<>();
     /** Whether the shutdown's deadline has passed. */
     volatile boolean isCancelling;
+    /** The reason of the handler's pause that has ended a run until empty, or null. */
+    volatile String pauseReason;
 
     private final AtomicInteger threadCount = new AtomicInteger();
 
@@ -83,7 +85,11 @@ final class WorkerState {
     }
 
     void warn(String problem) {
-        Worker.LOG.log(Level.WARNING, "consumer " + settings.consumer() + ": " + problem);
+        log(Level.WARNING, problem);
+    }
+
+    void log(Level level, String problem) {
+        Worker.LOG.log(level, "consumer " + settings.consumer() + ": " + problem);
     }
 
     boolean ownsCurrentThread() {

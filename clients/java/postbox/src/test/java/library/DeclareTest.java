@@ -98,7 +98,7 @@ class DeclareTest {
 
         @Test
         void aWorkerWaitsForTheMigrationOnOneConnectionAndSaysSoOnce() throws Exception {
-            execute(PLACE_AND_PAY + "; ALTER FUNCTION @declare_worker RENAME TO unmigrated");
+            execute(PLACE_AND_PAY + "; ALTER FUNCTION @join_queue RENAME TO unmigrated");
             AtomicInteger applied = new AtomicInteger();
             Handlers handlers = onPaid((_, _) -> applied.incrementAndGet());
 
@@ -117,7 +117,7 @@ class DeclareTest {
                     assertThat(worker.ended()).isNotDone();
                     assertThat(applied).hasValue(0);
 
-                    execute("ALTER FUNCTION @unmigrated RENAME TO declare_worker");
+                    execute("ALTER FUNCTION @unmigrated RENAME TO join_queue");
                     await().atMost(DEADLINE).untilAsserted(() -> assertThat(applied).hasValue(1));
                 }
 
@@ -173,7 +173,8 @@ class DeclareTest {
             assertThat(value("SELECT revision FROM @queue_consumer")).isEqualTo(revision);
             assertThat(optionsOf(seen.get())).isEqualTo(optionsOf("""
                 {"event_types": ["l'été", "order.paid"], "attempts_max": 3, "backoff_ms": 2000,
-                 "backoff_max_ms": 2592000000, "dead_blocks": false, "rate": "3000/m", "timeout_ms": 60000}"""));
+                 "backoff_max_ms": 2592000000, "dead_blocks": false, "rate": "3000/m", "order": "arrival",
+                 "timeout_ms": 60000}"""));
         }
 
         @Test
@@ -188,7 +189,8 @@ class DeclareTest {
             assertThat(concurrency).hasValue("8");
             assertThat(value("SELECT count(*) FROM @queue WHERE error IS NOT NULL")).isEqualTo("0");
             assertThat(optionsOf(value("SELECT options FROM @queue_declaration")))
-                .isEqualTo(optionsOf("{\"event_types\": [\"order.paid\"], \"timeout_ms\": 60000}"));
+                .isEqualTo(optionsOf("""
+                    {"event_types": ["order.paid"], "order": "arrival", "timeout_ms": 60000}"""));
             assertThat(value("SELECT attempts_max FROM @queue_consumer")).isEqualTo("300");
         }
 
@@ -196,7 +198,7 @@ class DeclareTest {
         void aFallbackDeclaresAllTypesAndAVeryLongTimeoutCountsAsNone() throws Exception {
             consumer(onPaid(SUCCEED).fallback(SUCCEED)).timeout(Duration.ofDays(30)).start().close();
             assertThat(optionsOf(value("SELECT options FROM @queue_declaration")))
-                .isEqualTo(optionsOf("{\"event_types\": null, \"timeout_ms\": 0}"));
+                .isEqualTo(optionsOf("{\"event_types\": null, \"order\": \"arrival\", \"timeout_ms\": 0}"));
         }
 
         @Test
@@ -218,14 +220,14 @@ class DeclareTest {
 
         @Test
         void runningUntilEmptyNeedsAMigratedQueue() {
-            execute(PLACE_AND_PAY + "; DROP PROCEDURE @declare_worker");
+            execute(PLACE_AND_PAY + "; DROP PROCEDURE @join_queue");
             EventConsumer withoutSchema =
                 Postbox.create().withSchema(schema + "_absent").consumer(database, "mail", onPaid(SUCCEED));
 
             for (EventConsumer consumer : List.of(consumer(onPaid(SUCCEED)), withoutSchema)) {
                 assertThatThrownBy(consumer::runUntilEmpty)
                     .isInstanceOf(NotInstalledException.class)
-                    .hasMessageContainingAll("missing or older", "postbox migrate", "Upgrading from 0.6.0");
+                    .hasMessageContainingAll("missing or older", "postbox migrate", "Upgrading from 0.7.0");
             }
             assertThat(value("SELECT count(*) FROM @queue")).isEqualTo("2");
         }

@@ -8,10 +8,13 @@ import java.io.IOException;
 import java.sql.Connection;
 import java.sql.DriverManager;
 import java.sql.SQLException;
+import java.sql.Statement;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.ArrayList;
 import java.util.Collections;
 import java.util.List;
+import java.util.UUID;
 import java.util.concurrent.atomic.AtomicBoolean;
 import org.junit.jupiter.api.Test;
 import postbox.Event;
@@ -28,6 +31,7 @@ import testkit.TestMySql;
 class TestRelayTest {
     private static final Event PLACED = Event.of("order", "1", "placed").withJson("é");
     private static final Event REMINDED = Event.of("order", "1", "reminded").withDelay(Duration.ofDays(2));
+    private static final Instant CREATED_AT = Instant.parse("2024-05-06T07:08:09.123Z");
 
     @Test
     void onPostgres() throws Exception {
@@ -76,6 +80,8 @@ class TestRelayTest {
             AtomicBoolean fails = new AtomicBoolean(true);
             Handlers billing = Handlers.create().on("placed", 1, (tx, message) -> {
                 assertThat(message.json(String.class)).isEqualTo("é");
+                assertThat(message.publishedAt()).isEqualTo(CREATED_AT);
+                assertThat(message.isBackfill()).isFalse();
                 postbox.publishAll(tx, List.of(REMINDED, Event.of("order", "1", "billed")));
                 if (fails.getAndSet(false)) {
                     throw new IOException("it failed");
@@ -86,7 +92,7 @@ class TestRelayTest {
             TestRelay relay = new TestRelay(
                 connection, postbox.consumer(POOL, "mail", mail), postbox.consumer(POOL, "billing", billing));
             relay.advance(Duration.ofDays(7));
-            postbox.publish(connection, PLACED);
+            backdate(connection, postbox.publish(connection, PLACED));
             connection.setAutoCommit(commits);
 
             assertThatThrownBy(relay::drain).hasMessage("it failed");
@@ -100,6 +106,18 @@ class TestRelayTest {
             assertThat(mails).containsExactly("placed", "billed", "reminded");
         }
         connection.rollback();
+    }
+
+    private static void backdate(Connection tx, UUID eventId) throws SQLException {
+        String assignment = switch (tx.getMetaData().getDatabaseProductName()) {
+            case "PostgreSQL" -> "postbox.outbox SET created_at = '" + CREATED_AT + "'";
+            case "SQLite" -> "postbox_outbox SET created_at = " + CREATED_AT.toEpochMilli();
+            default -> "outbox SET created_at = '2024-05-06 07:08:09.123'";
+        };
+
+        try (Statement statement = tx.createStatement()) {
+            statement.executeUpdate("UPDATE " + assignment + " WHERE event_id = '" + eventId + "'");
+        }
     }
 
     private static Connection sqlite() throws SQLException {

@@ -133,6 +133,20 @@ class WorkerTest {
     }
 
     @Test
+    void middlewareCannotRunTheHandlerTwice() throws Exception {
+        Handlers handlers = Handlers.create()
+            .fallback((tx, _) -> postbox.publish(tx, EVENT))
+            .use((_, _, next) -> {
+                next.run();
+                next.run();
+            });
+        postbox.consumer(POOL, consumer, handlers).runUntilEmpty();
+
+        assertThat(TestDatabase.awaitDead(consumer, 1).getFirst()).contains("called next twice");
+        assertThat(column("SELECT id FROM postbox.outbox")).isEmpty();
+    }
+
+    @Test
     void theDriversOwnSavepointsDoNotLookLikeAnEndedTransaction() throws Exception {
         try (HikariDataSource pool = TestDatabase.newPool()) {
             pool.addDataSourceProperty("autosave", "always");

@@ -3,6 +3,7 @@ package postbox;
 import static org.assertj.core.api.Assertions.assertThat;
 
 import java.time.Duration;
+import java.time.Instant;
 import java.util.Map;
 import java.util.concurrent.atomic.AtomicLong;
 import org.junit.jupiter.api.AfterEach;
@@ -64,6 +65,7 @@ class FailureLogTest {
         var metadata = new Message.Metadata("id", eventType, "order", eventType, null, 1, "text/plain");
         var error = new IllegalStateException(text);
         error.setStackTrace(new StackTraceElement[0]); // keeps the build's output short
-        failures.add(new Message(metadata, Map.of(), null, 0, null), "the handler failed", error, true);
+        Message message = new Message(metadata, Map.of(), null, Message.Delivery.first(Instant.EPOCH), null);
+        failures.add(message, "the handler failed", error, true);
     }
 }

@@ -5,6 +5,7 @@ import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.Set;
 import java.util.TreeMap;
 import org.springframework.aop.framework.AopProxyUtils;
@@ -34,6 +35,8 @@ final class HandlerMethods implements SmartInitializingSingleton {
     private final Environment environment;
     private final Map<String, Handlers> byConsumer = new TreeMap<>();
     private final Map<String, Integer> isolations = new TreeMap<>();
+    /** The value is empty if the consumer's annotations set no order. */
+    private final Map<String, String> orders = new TreeMap<>();
     private final SpringTransactions transactions;
     private final TransactionalMethods transactional;
 
@@ -59,6 +62,11 @@ final class HandlerMethods implements SmartInitializingSingleton {
     SpringTransactions transactions(String consumer) {
         int level = isolations.getOrDefault(consumer, TransactionDefinition.ISOLATION_DEFAULT);
         return transactions.forWorker(level);
+    }
+
+    /** Returns the order that the consumer's annotations set. */
+    Optional<String> order(String consumer) {
+        return Optional.ofNullable(orders.get(consumer)).filter(order -> !order.isEmpty());
     }
 
     @Override
@@ -92,7 +100,9 @@ final class HandlerMethods implements SmartInitializingSingleton {
 
         methods.forEach((method, declared) -> {
             try {
-                register(resolveConsumer(ofClass, declared), beans.getBean(beanName), method, declared);
+                String consumer = resolveConsumer(ofClass, declared);
+                registerOrder(consumer, ofClass, declared);
+                register(consumer, beans.getBean(beanName), method, declared);
             } catch (IllegalArgumentException error) {
                 throw new IllegalStateException("invalid handler " + method + ": " + error.getMessage(), error);
             }
@@ -108,6 +118,17 @@ final class HandlerMethods implements SmartInitializingSingleton {
             "its class's @PostboxConsumer already names the consumer; hint: remove `consumer` from the method");
 
         return environment.resolveRequiredPlaceholders(written);
+    }
+
+    /** All handlers must agree, so that none loses an order that its author relies on. */
+    private void registerOrder(String consumer, PostboxConsumer ofClass, PostboxHandler declared) {
+        Assert.isTrue(ofClass == null || declared.order().isEmpty(),
+            "the order applies to the whole consumer; hint: move `order` to its class's @PostboxConsumer");
+
+        String order = environment.resolveRequiredPlaceholders(ofClass == null ? declared.order() : ofClass.order());
+        String shared = orders.computeIfAbsent(consumer, _ -> order);
+        Assert.isTrue(order.equals(shared), "another handler of " + consumer + " has a different order; "
+            + "hint: set the same `order` wherever an annotation names that consumer");
     }
 
     private void register(String consumer, Object bean, Method method, PostboxHandler declared) {

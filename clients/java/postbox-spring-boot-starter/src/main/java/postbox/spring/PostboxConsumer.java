@@ -29,4 +29,10 @@ import java.lang.annotation.Target;
 public @interface PostboxConsumer {
     /** The consumer's name. It may contain property placeholders. */
     String value();
+
+    /**
+     * The consumer's {@linkplain postbox.EventConsumer#order order}, {@code "arrival"} or {@code "none"}. All classes
+     * and methods that name the consumer must have the same value.
+     */
+    String order() default "";
 }

@@ -21,7 +21,8 @@ import java.lang.annotation.Target;
  * {@link postbox.Message} after it. With {@link #type} or {@link #fallback}, it takes only a {@code Message}.
  *
  * <p>The method runs in a Spring transaction that also records the event as applied. Any exception, checked or not,
- * rolls back and uses an attempt, unless it is a {@link postbox.RetryLaterException}.
+ * rolls back and uses an attempt, unless it is a {@link postbox.RetryLaterException} or a
+ * {@link postbox.PauseConsumerException}.
  */
 @Documented
 @Retention(RetentionPolicy.RUNTIME)
@@ -29,6 +30,9 @@ import java.lang.annotation.Target;
 public @interface PostboxHandler {
     /** The consumer's name, for a class without {@link PostboxConsumer}. It may contain property placeholders. */
     String consumer() default "";
+
+    /** The {@linkplain PostboxConsumer#order order} of the consumer that {@link #consumer} names. */
+    String order() default "";
 
     /** The event type of a handler that takes any payload. */
     String type() default "";

@@ -17,6 +17,7 @@ import postbox.Worker;
 /** Runs the {@link PostboxHandler} methods on demand, for tests and cron jobs. The starter provides it as a bean. */
 public final class PostboxWorkers {
     private static final String RATE_PREFIX = "postbox.worker.rate";
+    private static final String ORDER_PREFIX = "postbox.worker.order";
 
     private final Postbox postbox;
     private final HandlerMethods methods;
@@ -32,10 +33,11 @@ public final class PostboxWorkers {
      * Applies the consumer's events until none is due. Set {@code postbox.worker.enabled=false}, so that no other
      * worker takes them. See {@link EventConsumer#runUntilEmpty}.
      *
+     * @return the reason if a handler has paused the consumer, and otherwise nothing
      * @throws IllegalArgumentException if no handler names the consumer
      */
-    public void runUntilEmpty(String consumer) throws SQLException, InterruptedException {
-        eventConsumer(consumer).runUntilEmpty();
+    public Optional<String> runUntilEmpty(String consumer) throws SQLException, InterruptedException {
+        return eventConsumer(consumer).runUntilEmpty();
     }
 
     Worker start(String consumer) throws SQLException {
@@ -62,7 +64,8 @@ public final class PostboxWorkers {
         settings.bind("postbox.worker.warn-after", Duration.class).ifBound(consumer::warnAfter);
         settings.bind("postbox.worker.shutdown-timeout", Duration.class).ifBound(consumer::shutdownTimeout);
         retryPolicy(settings, name).ifPresent(consumer::retry);
-        rate(settings, name).ifPresent(consumer::rate);
+        property(settings, RATE_PREFIX, name).ifPresent(consumer::rate);
+        property(settings, ORDER_PREFIX, name).or(() -> methods.order(name)).ifPresent(consumer::order);
 
         // Spring's own shutdown hook stops the consumer, in the order of its lifecycle phases.
         return consumer.transactions(transactions).handleSignals(false);
@@ -74,11 +77,11 @@ public final class PostboxWorkers {
         return Optional.ofNullable(retries.get(consumer)).map(RetryProperties::toPolicy);
     }
 
-    private Optional<String> rate(Binder settings, String consumer) {
-        Map<String, String> rates =
-            settings.bind(RATE_PREFIX, Bindable.mapOf(String.class, String.class)).orElse(Map.of());
-        requireHandlers(RATE_PREFIX, rates.keySet());
-        return Optional.ofNullable(rates.get(consumer));
+    /** Returns the value of the property {@code PREFIX.CONSUMER}. */
+    private Optional<String> property(Binder settings, String prefix, String consumer) {
+        Map<String, String> values = settings.bind(prefix, Bindable.mapOf(String.class, String.class)).orElse(Map.of());
+        requireHandlers(prefix, values.keySet());
+        return Optional.ofNullable(values.get(consumer));
     }
 
     /** Checks the names of all consumers under a prefix, so that a misspelled name fails the start. */

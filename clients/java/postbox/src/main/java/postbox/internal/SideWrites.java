@@ -94,10 +94,7 @@ public final class SideWrites {
     /** Takes a connection on which postbox is about to write. It may only be another wrapper of the handler's. */
     public static void check(Connection tx) throws SQLException {
         SideWrites guard = CURRENT.get();
-        if (guard == null || guard.own == tx) {
-            return;
-        }
-        if (!Objects.equals(tx.getMetaData().getURL(), guard.own.getMetaData().getURL())) {
+        if (guard == null || guard.own == tx || !isSameDatabase(guard.own, tx)) {
             return;
         }
 
@@ -106,6 +103,20 @@ public final class SideWrites {
         if (expected.isPresent() && found.isPresent() && !found.equals(expected)) {
             guard.refuse();
         }
+    }
+
+    /** Whether both connections are shown to wrap one session, and so one transaction. */
+    public static boolean isSameSession(Connection one, Connection other) throws SQLException {
+        if (!isSameDatabase(one, other)) {
+            return false;
+        }
+
+        OptionalLong expected = session(one);
+        return expected.isPresent() && expected.equals(session(other));
+    }
+
+    private static boolean isSameDatabase(Connection one, Connection other) throws SQLException {
+        return Objects.equals(one.getMetaData().getURL(), other.getMetaData().getURL());
     }
 
     private void refuse() throws SQLException {
