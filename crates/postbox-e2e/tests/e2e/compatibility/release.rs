@@ -5,8 +5,8 @@ use crate::support::terminal::ROOT;
 use crate::support::toolchains;
 use std::path::{Path, PathBuf};
 
-const VERSION: &str = "0.6.0";
-const COMMIT: &str = "172b727f";
+const VERSION: &str = "0.7.0";
+const COMMIT: &str = "e6b4742b";
 
 /// Returns a folder that `script` has filled, in this run or an earlier one. The script runs in that folder.
 fn once(name: &str, script: &str) -> PathBuf {

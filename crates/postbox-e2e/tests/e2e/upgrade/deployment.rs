@@ -65,7 +65,9 @@ pub(super) fn adopt_existing_table(database: &Database, table: &str) {
 
 /// Shifts the stored times, as if the fixture had been saved just now. The processes that were running then keep running
 /// for the whole test. This precedes the migration, so it depends only on the tables of 0.5.0.
-pub(super) fn move_to_present(version: Version, database: &Database, fixture: &str) {
+///
+/// Returns the shift as an SQL interval.
+pub(super) fn move_to_present(version: Version, database: &Database, fixture: &str) -> String {
     let saved_us: i64 = version.read(&format!("{fixture}.time")).trim().parse().unwrap();
     let age_us = jiff::Timestamp::now().as_microsecond() - saved_us;
     let age = format!("INTERVAL '{}' MINUTE", age_us / 60_000_000);
@@ -91,6 +93,7 @@ pub(super) fn move_to_present(version: Version, database: &Database, fixture: &s
          UPDATE postbox.outbox
          SET created_at = created_at + {age}"
     ));
+    age
 }
 
 /// The queues must have the ids, lanes, order and content that the release stores for the same events.

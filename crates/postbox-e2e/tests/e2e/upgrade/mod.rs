@@ -13,6 +13,8 @@ mod version_3;
 mod version_4;
 mod version_5;
 mod version_6;
+mod version_7;
+mod worker;
 
 use crate::support::harness::{Folder, payloads, refused};
 use crate::support::site::{Server, Site, on_both_databases};

@@ -97,7 +97,7 @@ impl Queue {
     /// Lets the new worker close leases without taking any, and makes the resulting backoffs last.
     fn close_leases(&self) {
         // A paused consumer gets no new leases, but the call still closes those that have ended.
-        self.folder.ok(&["pause", "billing"]);
+        self.database.sql("UPDATE postbox.queue_consumer SET is_paused = TRUE");
         assert!(self.lease_due().is_empty());
 
         self.database.end_backoffs_on("2200-01-01");

@@ -13,58 +13,9 @@ use super::VERSION;
 use crate::support::harness::{Folder, until};
 use crate::upgrade::database::{Database, status};
 use crate::upgrade::deployment::{adopt, assert_queued_as_released, connect, move_to_present};
-use serde_json::{Value, json};
-use uuid::Uuid;
+use crate::upgrade::worker::Worker;
 
-/// A library's worker with a handler for each type, which sets no retry policy.
-struct Worker<'a> {
-    database: &'a Database,
-    consumer: &'a str,
-    id: Uuid,
-}
-
-impl<'a> Worker<'a> {
-    fn start(database: &'a Database, consumer: &'a str) -> Worker<'a> {
-        let id = Uuid::now_v7();
-        let options = json!({ "worker": id, "event_types": ["paid", "placed", "shipped"] });
-        let call = if database.is_mysql { "CALL" } else { "SELECT" };
-
-        database.sql(&format!("{call} postbox.declare_worker('{consumer}', '{options}')"));
-        Worker { database, consumer, id }
-    }
-
-    /// Takes up to `max` events, and returns the lease, the aggregate and the type of each.
-    fn dispatch(&self, max: u32) -> Vec<[String; 3]> {
-        let Worker { database, consumer, id } = self;
-        let arguments = format!("'{consumer}', '{id}', 'worker', 1, '{{}}', {max}, 1, '{{}}'");
-        let rows = database.sql(&format!("CALL postbox.dispatch_leases({arguments})"));
-
-        if database.is_mysql {
-            // The first row has only the status.
-            return rows[1..].iter().map(|row| [0, 4, 2].map(|column| row[column].clone())).collect();
-        }
-
-        let events: Vec<Value> = serde_json::from_str(&rows[0][0]).unwrap();
-        let fields = ["lease", "aggregate_id", "event_type"];
-        events.iter().map(|event| fields.map(|field| event[field].as_str().unwrap().to_owned())).collect()
-    }
-
-    /// Applies this many events, and returns them by aggregate and then in order.
-    fn apply(&self, count: usize) -> Vec<String> {
-        let mut applied = Vec::new();
-
-        until("the events are applied", || {
-            for [lease, aggregate, event_type] in self.dispatch(1) {
-                self.database.complete(&lease);
-                applied.push((aggregate, event_type));
-            }
-            applied.len() >= count
-        });
-
-        applied.sort_by_key(|(aggregate, _)| aggregate.clone());
-        applied.iter().map(|(aggregate, event_type)| format!("{aggregate} {event_type}")).collect()
-    }
-}
+const TYPES: [&str; 3] = ["paid", "placed", "shipped"];
 
 fn attempts_max(database: &Database, consumer: &str) -> String {
     database.sql(&format!("SELECT attempts_max FROM postbox.queue_consumer WHERE consumer = '{consumer}'"))[0][0]
@@ -73,7 +24,7 @@ fn attempts_max(database: &Database, consumer: &str) -> String {
 
 fn each_has_the_attempts_that_its_owner_asked_for(folder: &Folder, database: &Database) {
     let relay = folder.leading_relay();
-    let worker = Worker::start(database, "asked-three");
+    let worker = Worker::start(database, "asked-three", &TYPES);
 
     until("the 300 attempts of the stopped worker have ended", || {
         worker.dispatch(0);
@@ -88,7 +39,7 @@ fn each_has_the_attempts_that_its_owner_asked_for(folder: &Folder, database: &Da
 fn the_event_that_stepped_aside_returns(folder: &Folder, database: &Database) {
     assert_eq!(status(folder, "rolled-back")["aside"], 1);
 
-    let worker = Worker::start(database, "rolled-back");
+    let worker = Worker::start(database, "rolled-back", &TYPES);
     assert_eq!(worker.apply(2), ["b placed", "b paid"]);
 
     // `shipped` has overtaken it, so it is late.
