@@ -36,24 +36,9 @@ pub(super) struct Replica {
 impl Replica {
     /// Returns once its workers have declared their consumers. A relay without a file may be refused, and exit.
     pub(super) fn start(site: &DeploySite, release: &Release) -> Replica {
-        let keys =
-            Vec::from_iter(release.consumers.iter().map(|(name, types)| (name, format!("event_types = {types:?}"))));
-        let tables = Vec::from_iter(keys.iter().map(|(name, keys)| (name.as_str(), keys.as_str())));
-
-        let mut command = site.folder.command(&["relay"]);
-        match release.setup {
-            Setup::NoFile => &mut command,
-            Setup::File => command.args(["--config", &site.queue_file(&tables)]),
-            Setup::Routed(number) => {
-                let stream = format!("sink = 'queue'\nroutes = [{{ topic = 'topic{number}' }}]");
-                let origin = format!("from = 'queue'\ntopics = ['topic{number}']");
-                command.args(["--config", &site.file(&stream, &origin, &tables)])
-            }
-            Setup::Broker => command.args(["--config", &site.broker_file(&tables)]),
-        };
-
         let name = postbox_testkit::unique_name("replica");
-        let relay = site.folder.spawn(command.env("POSTBOX__RELAY__NAME", &name).env("POSTBOX__HTTP__LISTEN", "off"));
+        let relay = spawn_relay(site, release, &name);
+
         let process = uuid::Uuid::now_v7();
         let programs = release.consumers.iter().map(|(name, types)| Program { process, ..Program::new(name, types) });
         let workers = programs.map(|program| program.start(site)).collect();
@@ -71,7 +56,39 @@ impl Replica {
         println!("{}:\n{}", self.name, self.relay.stderr.text());
     }
 
+    /// Kills only the relay, so the workers go on.
+    pub(super) fn kill_relay(&mut self) {
+        if self.has_relay() {
+            self.relay.signal("KILL");
+            self.relay.wait();
+        }
+    }
+
+    pub(super) fn restart_relay(&mut self, site: &DeploySite) {
+        self.relay = spawn_relay(site, &self.release, &self.name);
+        self.relay.stderr.wait_for("relay: stream main");
+    }
+
     pub(super) fn has_relay(&mut self) -> bool {
         !self.relay.has_exited()
     }
+}
+
+fn spawn_relay(site: &DeploySite, release: &Release, name: &str) -> Running {
+    let keys = Vec::from_iter(release.consumers.iter().map(|(name, types)| (name, format!("event_types = {types:?}"))));
+    let tables = Vec::from_iter(keys.iter().map(|(name, keys)| (name.as_str(), keys.as_str())));
+
+    let mut command = site.folder.command(&["relay"]);
+    match release.setup {
+        Setup::NoFile => &mut command,
+        Setup::File => command.args(["--config", &site.queue_file(&tables)]),
+        Setup::Routed(number) => {
+            let stream = format!("sink = 'queue'\nroutes = [{{ topic = 'topic{number}' }}]");
+            let origin = format!("from = 'queue'\ntopics = ['topic{number}']");
+            command.args(["--config", &site.file(&stream, &origin, &tables)])
+        }
+        Setup::Broker => command.args(["--config", &site.broker_file(&tables)]),
+    };
+
+    site.folder.spawn(command.env("POSTBOX__RELAY__NAME", name).env("POSTBOX__HTTP__LISTEN", "off"))
 }

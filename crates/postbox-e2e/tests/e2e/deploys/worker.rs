@@ -2,7 +2,8 @@
 
 use super::DeploySite;
 use crate::support::harness::until;
-use postbox::worker::{Consumer, HandlerError, QueueDatabase, QueuedEvent};
+use postbox::Event;
+use postbox::worker::{Consumer, HandlerError, Order, QueueDatabase, QueuedEvent};
 use sqlx::{AssertSqlSafe, Pool, Transaction, raw_sql};
 use std::fs::File;
 use std::sync::Arc;
@@ -25,7 +26,13 @@ pub(super) struct Program {
     pub(super) process: Uuid,
     /// A service that each handler calls first.
     pub(super) service: Option<Service>,
+    /// Whether each handler also publishes a notice.
+    pub(super) publishes: bool,
+    pub(super) order: Option<Order>,
 }
+
+/// The type of the events that handlers publish. The aggregate's id is the consumer, and the payload is the applied event's.
+pub(super) const NOTICE: &str = "noticed";
 
 pub(super) type Service = Arc<dyn Fn(&QueuedEvent) -> Result<(), HandlerError> + Send + Sync>;
 
@@ -46,15 +53,20 @@ impl Policy {
     }
 }
 
+/// It returns the message of the worker's error.
+type WorkerThread = JoinHandle<Result<(), String>>;
+
 /// Dropping it stops it.
 pub(super) struct Worker {
     stop: Option<oneshot::Sender<()>>,
-    thread: Option<JoinHandle<()>>,
+    thread: Option<WorkerThread>,
 }
 
-/// A consumer is renamed by appending `_`. Its effects and its log stay under its first name.
+/// A consumer is renamed by appending `_`, and a part of a split appends `__` and its own name. The effects and the log stay
+/// under the first name.
 pub(super) fn first_name(consumer: &str) -> &str {
-    consumer.trim_end_matches('_')
+    let whole = consumer.split_once("__").map_or(consumer, |(whole, _)| whole);
+    whole.trim_end_matches('_')
 }
 
 impl Program {
@@ -69,6 +81,8 @@ impl Program {
             policy: Policy::default(),
             process: Uuid::now_v7(),
             service: None,
+            publishes: false,
+            order: None,
         }
     }
 
@@ -88,11 +102,17 @@ impl Program {
     }
 
     /// Runs until no event is due, as a scheduled job does.
+    #[track_caller]
     pub(super) fn run_once(&self, site: &DeploySite) {
+        self.try_run_once(site).unwrap();
+    }
+
+    /// Like `run_once`, but returns the message of the error with which the run ends.
+    pub(super) fn try_run_once(&self, site: &DeploySite) -> Result<(), String> {
         let thread = self.spawn(site, "scheduled", None);
 
         until("the worker has finished", || thread.is_finished());
-        thread.join().unwrap();
+        thread.join().unwrap()
     }
 
     fn build<DB: QueueDatabase>(&self, pool: Pool<DB>) -> Consumer<DB> {
@@ -107,20 +127,25 @@ impl Program {
         if let Some(blocks) = self.policy.dead_blocks {
             consumer = consumer.dead_blocks(blocks);
         }
+        if let Some(order) = self.order {
+            consumer = consumer.order(order);
+        }
         consumer
     }
 
-    fn spawn(&self, site: &DeploySite, name: &str, stopped: Option<oneshot::Receiver<()>>) -> JoinHandle<()> {
+    fn spawn(&self, site: &DeploySite, name: &str, stopped: Option<oneshot::Receiver<()>>) -> WorkerThread {
         let program = self.clone();
         let name = name.to_owned();
         let url = site.url.clone();
         let schema = site.schema().to_owned();
+        let database = site.database.clone();
         let server = site.server;
         let log = File::options().create(true).append(true).open(site.log_file(&self.consumer)).unwrap();
 
         // The same code is needed for two database types of sqlx.
         macro_rules! work {
-            ($database:ty) => {{
+            ($database:ty, $outbox:expr) => {{
+                let outbox = $outbox;
                 let handler = async |tx: &mut Transaction<'_, $database>, event: &QueuedEvent| {
                     let lacks_type =
                         program.handlers.as_ref().is_some_and(|types| !types.contains(&&*event.event_type));
@@ -139,15 +164,21 @@ impl Program {
                         event.json::<i64>()?
                     );
                     raw_sql(AssertSqlSafe(add_effect)).execute(&mut **tx).await?;
+
+                    if program.publishes {
+                        let notice = Event::new(&database, &program.consumer, NOTICE).json(&event.json::<i64>()?)?;
+                        outbox.publish(tx, &notice).await?;
+                    }
                     Ok(())
                 };
 
                 let worker = program.build(Pool::<$database>::connect(&url).await.unwrap());
                 let worker = worker.schema(&schema).process(program.process.as_u128()).name(&name).concurrency(1);
-                match stopped {
-                    Some(stopped) => worker.run_until(async { drop(stopped.await) }, handler).await.unwrap(),
-                    None => worker.run_until_empty(handler).await.unwrap(),
-                }
+                let result = match stopped {
+                    Some(stopped) => worker.run_until(async { drop(stopped.await) }, handler).await,
+                    None => worker.run_until_empty(handler).await,
+                };
+                result.map_err(|error| error.to_string())
             }};
         }
 
@@ -157,9 +188,9 @@ impl Program {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
 
             if server.is_postgres() {
-                runtime.block_on(async { work!(sqlx::Postgres) })
+                runtime.block_on(async { work!(sqlx::Postgres, postbox::Outbox::new(&schema)) })
             } else {
-                runtime.block_on(async { work!(sqlx::MySql) })
+                runtime.block_on(async { work!(sqlx::MySql, postbox::mysql::Outbox::new(&schema)) })
             }
         })
     }
@@ -168,8 +199,10 @@ impl Program {
 impl Drop for Worker {
     fn drop(&mut self) {
         drop(self.stop.take());
+        let result = self.thread.take().unwrap().join();
+
         // A second panic during a failing test would abort the process.
-        assert!(self.thread.take().unwrap().join().is_ok() || std::thread::panicking());
+        assert!(matches!(result, Ok(Ok(()))) || std::thread::panicking(), "the worker has failed: {result:?}");
     }
 }
 
