@@ -172,10 +172,11 @@ impl Run<'_> {
         self.oracle.add_handlers(consumer, types, number);
     }
 
-    /// The consumer in which a handler for this type belongs. After a split, that may be another part than `consumer`.
+    /// The consumer in which a handler for this type belongs. After a split, that is the part that has had the type, or
+    /// else the first part.
     fn owner(&self, consumer: &str, event_type: &str) -> String {
         let mut parts = self.consumers.iter().filter(|(name, _)| first_name(name) == first_name(consumer));
-        let owner = parts.find(|(_, types)| types.contains(event_type));
+        let owner = parts.clone().find(|(_, types)| types.contains(event_type)).or_else(|| parts.next());
 
         owner.map_or(consumer, |(name, _)| name).into()
     }
