@@ -2,7 +2,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>postbox</groupId>
   <artifactId>postbox-parent</artifactId>
-  <version>0.7.0</version>
+  <version>0.8.0</version>
   <packaging>pom</packaging>
 
   <licenses>

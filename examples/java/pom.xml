@@ -9,7 +9,7 @@
   </properties>
   <dependencies>
     <!-- postbox is on no registry. Install its files first, as ../README.md shows. -->
-    <dependency><groupId>postbox</groupId><artifactId>postbox</artifactId><version>0.7.0</version></dependency>
+    <dependency><groupId>postbox</groupId><artifactId>postbox</artifactId><version>0.8.0</version></dependency>
     <dependency><groupId>org.postgresql</groupId><artifactId>postgresql</artifactId><version>42.7.15</version></dependency>
     <dependency><groupId>com.zaxxer</groupId><artifactId>HikariCP</artifactId><version>7.1.0</version></dependency>
     <dependency><groupId>org.eclipse.jetty.ee11</groupId><artifactId>jetty-ee11-servlet</artifactId><version>12.1.15</version></dependency>

@@ -3,7 +3,7 @@
   <parent>
     <groupId>postbox</groupId>
     <artifactId>postbox-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
   <artifactId>postbox-conformance</artifactId>
   <description>The conformance driver and the benchmark, which use only the public API</description>

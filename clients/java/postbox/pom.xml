@@ -3,7 +3,7 @@
   <parent>
     <groupId>postbox</groupId>
     <artifactId>postbox-parent</artifactId>
-    <version>0.7.0</version>
+    <version>0.8.0</version>
   </parent>
   <artifactId>postbox</artifactId>
   <description>Publishes and applies postbox events in JDBC transactions</description>

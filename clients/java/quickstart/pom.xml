@@ -16,7 +16,7 @@
     <dependency>
       <groupId>postbox</groupId>
       <artifactId>postbox-spring-boot-starter</artifactId>
-      <version>0.7.0</version>
+      <version>0.8.0</version>
     </dependency>
     <dependency>
       <groupId>org.postgresql</groupId>

@@ -14,7 +14,7 @@
   </properties>
   <dependencies>
     <dependency>
-      <groupId>postbox</groupId><artifactId>postbox-spring-boot-starter</artifactId><version>0.7.0</version>
+      <groupId>postbox</groupId><artifactId>postbox-spring-boot-starter</artifactId><version>0.8.0</version>
     </dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-jdbc</artifactId></dependency>
     <dependency><groupId>org.springframework.boot</groupId><artifactId>spring-boot-starter-flyway</artifactId></dependency>
