@@ -80,14 +80,15 @@ macro_rules! part {
 pub const POSTGRES: &[Part] = &[
     part!("outbox", 1 => "postgres/outbox/0001.sql", 2 => "postgres/outbox/0002.sql", 3 => "postgres/outbox/0003.sql",
         4 => "postgres/outbox/0004.sql", 5 => "postgres/outbox/0005.sql", 6 => "postgres/outbox/0006.sql",
-        7 => "postgres/outbox/0007.sql", 8 => "postgres/outbox/0008.sql", 9 => "postgres/outbox/0009.sql"),
+        7 => "postgres/outbox/0007.sql", 8 => "postgres/outbox/0008.sql", 9 => "postgres/outbox/0009.sql",
+        10 => "postgres/outbox/0010.sql"),
     part!("inbox", 1 => "postgres/inbox/0001.sql", 2 => "postgres/inbox/0002.sql", 3 => "postgres/inbox/0003.sql"),
     part!("requests", 1 => "postgres/requests/0001.sql", 2 => "postgres/requests/0002.sql"),
     part!("audit", 1 => "postgres/audit/0001.sql", 2 => "postgres/audit/0002.sql"),
     part!("queue", 1 => "postgres/queue/0001.sql", 2 => "postgres/queue/0002.sql", 3 => "postgres/queue/0003.sql",
         4 => "postgres/queue/0004.sql", 5 => "postgres/queue/0005.sql", 6 => "postgres/queue/0006.sql",
         7 => "postgres/queue/0007.sql", 8 => "postgres/queue/0008.sql", 9 => "postgres/queue/0009.sql",
-        10 => "postgres/queue/0010.sql"),
+        10 => "postgres/queue/0010.sql", 11 => "postgres/queue/0011.sql"),
 ];
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
@@ -106,7 +107,7 @@ pub const MYSQL: &[Part] = &[
     part!("outbox", 1 => "mysql/outbox/0001.sql", 2 => "mysql/outbox/0002.sql", 3 => "mysql/outbox/0003.sql"),
     part!("queue", 1 => "mysql/queue/0001.sql", 2 => "mysql/queue/0002.sql", 3 => "mysql/queue/0003.sql",
         4 => "mysql/queue/0004.sql", 5 => "mysql/queue/0005.sql", 6 => "mysql/queue/0006.sql",
-        7 => "mysql/queue/0007.sql", 8 => "mysql/queue/0008.sql"),
+        7 => "mysql/queue/0007.sql", 8 => "mysql/queue/0008.sql", 9 => "mysql/queue/0009.sql"),
 ];
 
 /// Quotes `name` as a SQL identifier, preserving quotes, spaces and upper-case letters.

@@ -3853,73 +3853,6 @@ BEGIN
     END WHILE;
   END LOOP;
 END;;
-CREATE PROCEDURE `postbox`.queue_inherit(who varbinary(255))
-MODIFIES SQL DATA
-inheriting: BEGIN
-  DECLARE pattern longtext CHARACTER SET utf8mb4;
-  DECLARE newest, shift, inherited bigint;
-
-  SELECT max(f.id) INTO newest
-  FROM `postbox`.queue_future f;
-
-  IF newest IS NULL THEN
-    LEAVE inheriting;
-  END IF;
-
-  CALL `postbox`.queue_topic_pattern(who, pattern);
-
-  -- The inherited events keep their ids, so the consumer's own move behind them.
-  SELECT greatest(r.last_id, newest) INTO shift
-  FROM `postbox`.queue_receiver r
-  WHERE r.consumer = who;
-
-  UPDATE `postbox`.queue
-  SET id = id + shift
-  WHERE consumer = who;
-
-  UPDATE `postbox`.queue_lane
-  SET head = head + shift
-  WHERE consumer = who;
-
-  INSERT INTO `postbox`.queue (
-    consumer, lane, id, event_id, state, is_raw, received_at, error, aggregate_seq, schema_version,
-    topic, event_type, aggregate_type, aggregate_id, content_type, headers, payload, digest)
-  SELECT
-    who, f.lane, f.id, f.event_id, 'aside', FALSE, utc_timestamp(6), 'its type is new, so it is kept for a handler',
-    f.aggregate_seq, f.schema_version,
-    f.topic, f.event_type, f.aggregate_type, f.aggregate_id, f.content_type, coalesce(f.headers, ''), f.payload, f.digest
-  FROM `postbox`.queue_future f
-  STRAIGHT_JOIN `postbox`.queue_type t ON t.event_type = CAST(f.event_type AS binary)
-  LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
-  WHERE f.id <= newest
-    AND t.first_at > utc_timestamp(6) - INTERVAL 1 HOUR
-    AND i.event_id IS NULL
-    AND (pattern IS NULL OR CONVERT(f.topic USING utf8mb4) COLLATE utf8mb4_bin REGEXP pattern);
-  SET inherited = row_count();
-
-  INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
-  SELECT e.event_id, who, utc_timestamp(), e.digest
-  FROM `postbox`.queue e
-  WHERE e.consumer = who AND e.id <= newest;
-
-  -- An event without its content counts as ignored, so that its workers learn how to get it from the outbox.
-  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-  SELECT who, e.event_id, e.event_type, utc_timestamp(6)
-  FROM `postbox`.queue e
-  WHERE e.consumer = who AND e.id <= newest AND e.headers = '';
-
-  DELETE FROM `postbox`.queue
-  WHERE consumer = who AND id <= newest AND headers = '';
-
-  REPLACE INTO `postbox`.queue_unhandled (consumer, event_type, since, aside_at)
-  SELECT DISTINCT who, CAST(e.event_type AS binary), utc_timestamp(6), utc_timestamp(6)
-  FROM `postbox`.queue e
-  WHERE e.consumer = who AND e.id <= newest;
-
-  UPDATE `postbox`.queue_receiver
-  SET last_id = last_id + shift, received = received + inherited
-  WHERE consumer = who;
-END;;
 CREATE PROCEDURE `postbox`.queue_latest_option(
   who       varbinary(255),
   path      varchar(20) CHARACTER SET utf8mb4,
@@ -3933,169 +3866,6 @@ SET value = (
   ORDER BY d.declared_us DESC
   LIMIT 1
 );;
-CREATE PROCEDURE `postbox`.queue_may_replace(who varbinary(255), older varbinary(255), OUT is_possible boolean)
-READS SQL DATA
-SELECT EXISTS (
-  SELECT 1
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
-  WHERE c.consumer = older AND c.renamed_to IS NULL AND (c.is_subscribed OR d.consumer IS NOT NULL)
-) AND NOT EXISTS (
-  SELECT 1
-  FROM `postbox`.queue_declaration own
-  JOIN `postbox`.queue_declaration other ON json_value(other.options, '$.process') = json_value(own.options, '$.process')
-  WHERE own.consumer = who AND other.consumer = older
-) INTO is_possible;;
-CREATE PROCEDURE `postbox`.queue_wants_each(who varbinary(255), types longtext CHARACTER SET utf8mb4, OUT is_wanted boolean)
-READS SQL DATA
-BEGIN
-  DECLARE place int DEFAULT 0;
-
-  -- No list can have the type `*`, so only a consumer of all types wants it.
-  SET types = coalesce(nullif(types, 'null'), '["*"]'),
-    is_wanted = types <> '[]';
-
-  WHILE is_wanted AND place < json_length(types) DO
-    CALL `postbox`.queue_wants(who, json_unquote(json_extract(types, concat('$[', place, ']'))), is_wanted);
-    SET place = place + 1;
-  END WHILE;
-END;;
-CREATE PROCEDURE `postbox`.queue_covers(who varbinary(255), older varbinary(255), OUT covers boolean)
-READS SQL DATA
-comparing: BEGIN
-  DECLARE own, other longtext CHARACTER SET utf8mb4;
-  DECLARE running CURSOR FOR
-    SELECT w.event_types
-    FROM `postbox`.queue_worker w
-    WHERE w.consumer = older AND w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND;
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
-
-  CALL `postbox`.queue_latest_option(who, '$.broker', own);
-  CALL `postbox`.queue_latest_option(older, '$.broker', other);
-
-  IF own = other THEN
-    CALL `postbox`.queue_latest_option(who, '$.topics', own);
-    CALL `postbox`.queue_latest_option(older, '$.topics', other);
-
-    SET covers = json_contains(own, other) IS NOT FALSE;
-    LEAVE comparing;
-  END IF;
-
-  CALL `postbox`.queue_latest_option(older, '$.event_types', other);
-  CALL `postbox`.queue_wants_each(who, other, covers);
-
-  OPEN running;
-  WHILE NOT covers DO
-    FETCH running INTO other;
-    CALL `postbox`.queue_wants_each(who, other, covers);
-  END WHILE;
-END;;
-CREATE PROCEDURE `postbox`.queue_find_older(who varbinary(255), OUT older varbinary(255))
-READS SQL DATA
-finding: BEGIN
-  DECLARE own_first_us, database_first_us bigint;
-  DECLARE is_answered, is_found, raises_doubt, has_doubt boolean DEFAULT FALSE;
-  DECLARE candidate varbinary(255);
-  DECLARE types longtext CHARACTER SET utf8mb4;
-  DECLARE size, best_size int DEFAULT 0;
-
-  -- In a database's first hour, its programs start one by one. There is a doubt only once a candidate has run and stopped.
-  DECLARE candidates CURSOR FOR
-    SELECT c.consumer,
-      own_first_us >= database_first_us + 3600000000 OR EXISTS (
-        SELECT 1
-        FROM `postbox`.queue_applied a
-        WHERE a.consumer = c.consumer
-      ) AND NOT EXISTS (
-        SELECT 1
-        FROM `postbox`.queue_worker w
-        WHERE w.consumer = c.consumer AND w.seen_at > utc_timestamp(6) - INTERVAL 5 SECOND)
-    FROM `postbox`.queue_consumer c
-    WHERE c.consumer <> who
-      AND c.may_replace IS NULL
-      AND (SELECT min(d.first_us) < own_first_us FROM `postbox`.queue_declaration d WHERE d.consumer = c.consumer) IS NOT FALSE
-    ORDER BY c.consumer;
-  DECLARE EXIT HANDLER FOR NOT FOUND SET older = IF(has_doubt, older, NULL);
-
-  SELECT min(IF(d.consumer = who, d.first_us, NULL)), min(d.first_us), max(d.consumer = who AND d.kind = 'sql')
-  INTO own_first_us, database_first_us, is_answered
-  FROM `postbox`.queue_declaration d;
-
-  IF own_first_us IS NULL OR is_answered THEN
-    LEAVE finding;
-  END IF;
-
-  OPEN candidates;
-  LOOP
-    FETCH candidates INTO candidate, raises_doubt;
-    CALL `postbox`.queue_may_replace(who, candidate, is_found);
-
-    IF is_found THEN
-      CALL `postbox`.queue_covers(who, candidate, is_found);
-    END IF;
-
-    -- A consumer of all types has more than any list.
-    CALL `postbox`.queue_latest_option(candidate, '$.event_types', types);
-    SET size = coalesce(json_length(nullif(types, 'null')), 1001),
-      has_doubt = has_doubt OR is_found AND raises_doubt;
-
-    IF is_found AND size > best_size THEN
-      SET older = candidate,
-        best_size = size;
-    END IF;
-  END LOOP;
-END;;
-CREATE PROCEDURE `postbox`.queue_admit(who varbinary(255))
-MODIFIES SQL DATA
-admitting: BEGIN
-  DECLARE was_new, subscribed, is_possible boolean;
-  DECLARE waited_for, older varbinary(255);
-  DECLARE own_order longtext CHARACTER SET utf8mb4;
-
-  -- A migration can hold the row's lock for long. The next call then tries again.
-  SELECT max(c.is_new), max(c.may_replace), max(c.is_subscribed) INTO was_new, waited_for, subscribed
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND (c.is_new OR c.may_replace IS NOT NULL)
-  FOR UPDATE SKIP LOCKED;
-
-  IF was_new IS NULL THEN
-    LEAVE admitting;
-  END IF;
-
-  CALL `postbox`.queue_may_replace(who, waited_for, is_possible);
-
-  IF is_possible THEN
-    LEAVE admitting;
-  END IF;
-
-  -- Sequence order cannot begin in the middle of an aggregate.
-  CALL `postbox`.queue_latest_option(who, '$.relay.order', own_order);
-
-  IF was_new AND subscribed AND NOT own_order <=> '"sequence"' THEN
-    CALL `postbox`.queue_inherit(who);
-  END IF;
-
-  CALL `postbox`.queue_find_older(who, older);
-
-  UPDATE `postbox`.queue_consumer
-  SET is_new = FALSE, may_replace = older, revision = revision + (NOT older <=> waited_for)
-  WHERE consumer = who;
-END;;
-CREATE PROCEDURE `postbox`.queue_mark_overtaken(who varbinary(255), this binary(16), applied bigint)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE marked bigint DEFAULT (
-    SELECT e.id
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = who AND e.lane = this AND e.id < applied AND e.state = 'aside' AND e.last_outcome = 'overtaken'
-    ORDER BY e.id DESC
-    LIMIT 1
-  );
-
-  UPDATE `postbox`.queue e FORCE INDEX (PRIMARY)
-  SET e.last_outcome = 'overtaken'
-  WHERE e.consumer = who AND e.lane = this AND e.id > coalesce(marked, 0) AND e.id < applied AND e.state = 'aside';
-END;;
 CREATE PROCEDURE `postbox`.queue_policy(
   lease_id        binary(16),
   OUT tries       bigint,
@@ -4348,194 +4118,6 @@ BEGIN
     ON DUPLICATE KEY UPDATE paced_us = until_us;
   END IF;
 END;;
-CREATE PROCEDURE `postbox`.queue_note_failure(who varbinary(255), this binary(16), place bigint)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE type varbinary(1020);
-
-  SELECT max(left(e.event_type, 255)) INTO type
-  FROM `postbox`.queue e
-  WHERE e.consumer = who AND e.lane = this AND e.id = place
-    AND (e.attempts <= 1 OR EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_outage w
-      WHERE w.consumer = who AND w.event_type = CAST(left(e.event_type, 255) AS BINARY) AND w.since IS NOT NULL));
-
-  -- MySQL assigns from left to right, so `since` sees the new lanes.
-  IF type IS NOT NULL THEN
-    INSERT INTO `postbox`.queue_outage (consumer, event_type, lanes, lane, id, failed_at)
-    VALUES (who, type, this, this, place, utc_timestamp(6))
-    ON DUPLICATE KEY UPDATE lanes = IF(since IS NULL AND locate(this, lanes) = 0, concat(lanes, this), lanes),
-      since = coalesce(since, IF(length(lanes) >= 16 * 16, utc_timestamp(6), NULL)),
-      lane = this,
-      id = place,
-      failed_at = utc_timestamp(6),
-      probe = nullif(probe, this);
-  END IF;
-END;;
-CREATE PROCEDURE `postbox`.queue_park(who varbinary(255), this binary(16), start bigint, OUT is_parked boolean)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE type varbinary(1020);
-  DECLARE has_failed boolean;
-  DECLARE parked_at datetime(6);
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  SELECT IF(e.state = 'dead', NULL, left(e.event_type, 255)), e.retry_at IS NOT NULL INTO type, has_failed
-  FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-  WHERE e.consumer = who AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
-  ORDER BY e.id
-  LIMIT 1;
-
-  -- A day has room for a wait of 1,000 days.
-  SELECT TIMESTAMP '8000-01-01 00:00:00' + INTERVAL (crc32(type) & 131071) * 2 + has_failed DAY
-    + INTERVAL greatest(timestampdiff(MICROSECOND, o.since, utc_timestamp(6)), 0) DIV 1000 MICROSECOND
-  INTO parked_at
-  FROM `postbox`.queue_outage o
-  WHERE o.consumer = who AND o.event_type = type AND o.since IS NOT NULL AND NOT (o.probe <=> this);
-
-  SET is_parked = parked_at IS NOT NULL;
-
-  IF is_parked THEN
-    UPDATE `postbox`.queue_lane
-    SET due_at = parked_at
-    WHERE consumer = who AND lane = this;
-  END IF;
-END;;
-CREATE PROCEDURE `postbox`.queue_probe(who varbinary(255), type varbinary(1020), unfailed_at datetime(6))
-MODIFIES SQL DATA
-probing: BEGIN
-  DECLARE tried_at datetime(6) DEFAULT unfailed_at + INTERVAL 1 DAY;
-  DECLARE chosen binary(16);
-  DECLARE is_early, is_retry boolean;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  SELECT o.probed_at > utc_timestamp(6) - INTERVAL 800000 MICROSECOND
-      OR l.lane IS NOT NULL AND (l.due_at IS NULL OR l.due_at <= utc_timestamp(6)),
-    timestampdiff(SECOND, coalesce(o.retried_at, o.since), utc_timestamp(6))
-      >= least(greatest(timestampdiff(SECOND, o.since, utc_timestamp(6)) / 10, 3), 60)
-  INTO is_early, is_retry
-  FROM `postbox`.queue_outage o
-  LEFT JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = o.consumer AND l.lane = o.probe
-  WHERE o.consumer = who AND o.event_type = type;
-
-  IF is_early THEN
-    LEAVE probing;
-  END IF;
-
-  IF is_retry THEN
-    SELECT l.lane INTO chosen
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-    WHERE l.consumer = who AND l.due_at >= tried_at AND l.due_at < tried_at + INTERVAL 1 DAY
-    ORDER BY l.due_at
-    LIMIT 1;
-  END IF;
-
-  SET is_retry = chosen IS NOT NULL;
-
-  IF is_retry THEN
-    BEGIN END;
-  ELSEIF rand() < 0.5 THEN
-    SELECT l.lane INTO chosen
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-    WHERE l.consumer = who AND l.due_at >= unfailed_at AND l.due_at < tried_at
-    ORDER BY l.due_at
-    LIMIT 1;
-  ELSE
-    SELECT l.lane INTO chosen
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-    WHERE l.consumer = who AND l.due_at >= unfailed_at AND l.due_at < tried_at
-    ORDER BY l.due_at DESC
-    LIMIT 1;
-  END IF;
-
-  IF chosen IS NOT NULL THEN
-    UPDATE `postbox`.queue_lane
-    SET due_at = utc_timestamp(6)
-    WHERE consumer = who AND lane = chosen;
-
-    UPDATE `postbox`.queue_outage
-    SET probe = chosen, probed_at = utc_timestamp(6), retried_at = IF(is_retry, utc_timestamp(6), retried_at)
-    WHERE consumer = who AND event_type = type;
-  END IF;
-END;;
-CREATE PROCEDURE `postbox`.queue_review_outages(who varbinary(255))
-MODIFIES SQL DATA
-reviewing: BEGIN
-  DECLARE first_day, days_at datetime(6) DEFAULT '8000-01-01';  -- days_at is the start of one type's two days
-  DECLARE parked_at datetime(6);
-  DECLARE slot int;
-  DECLARE type varbinary(1020);
-  DECLARE is_stale boolean;
-
-  LOOP
-    SELECT min(l.due_at), EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_outage o
-      WHERE o.consumer = who AND o.failed_at < utc_timestamp(6) - INTERVAL 10 MINUTE
-    )
-    INTO parked_at, is_stale
-    FROM `postbox`.queue_lane l
-    WHERE l.consumer = who AND l.due_at >= days_at;
-
-    IF is_stale THEN
-      DELETE FROM `postbox`.queue_outage
-      WHERE consumer = who AND failed_at < utc_timestamp(6) - INTERVAL 10 MINUTE;
-    END IF;
-
-    IF (parked_at < '8999-01-01') IS NOT TRUE THEN
-      LEAVE reviewing;
-    END IF;
-
-    SET slot = timestampdiff(DAY, first_day, parked_at) DIV 2;
-    SET days_at = first_day + INTERVAL slot * 2 DAY;
-
-    SELECT max(o.event_type) INTO type
-    FROM `postbox`.queue_outage o
-    WHERE o.consumer = who AND o.since IS NOT NULL AND crc32(o.event_type) & 131071 = slot;
-
-    IF type IS NOT NULL THEN
-      CALL `postbox`.queue_probe(who, type, days_at);
-    ELSE
-      UPDATE `postbox`.queue_lane FORCE INDEX (queue_lane_due)
-      SET due_at = utc_timestamp(6)
-      WHERE consumer = who AND due_at >= days_at AND due_at < days_at + INTERVAL 2 DAY
-      ORDER BY due_at
-      LIMIT 5000;
-    END IF;
-
-    SET days_at = days_at + INTERVAL 2 DAY;
-  END LOOP;
-END;;
-CREATE PROCEDURE `postbox`.queue_wake(who varbinary(255))
-MODIFIES SQL DATA
-waking: BEGIN
-  DECLARE rests_at datetime(6);
-  DECLARE this binary(16);
-  DECLARE type longtext CHARACTER SET utf8mb4;
-  DECLARE version int;
-  DECLARE rests boolean;
-
-  CALL `postbox`.queue_review_outages(who);
-
-  LOOP
-    CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
-
-    IF rests_at IS NULL THEN
-      LEAVE waking;
-    END IF;
-
-    CALL `postbox`.queue_may_rest(who, type, version, this, rests);
-
-    IF NOT rests THEN
-      UPDATE `postbox`.queue_lane FORCE INDEX (queue_lane_due)
-      SET due_at = utc_timestamp(6)
-      WHERE consumer = who AND due_at = rests_at
-      ORDER BY lane
-      LIMIT 1000;
-    END IF;
-  END LOOP;
-END;;
 CREATE PROCEDURE `postbox`.queue_postpone(lease_id binary(16), event blob, INOUT seconds double)
 MODIFIES SQL DATA
 BEGIN
@@ -4782,207 +4364,6 @@ BEGIN
     ON DUPLICATE KEY UPDATE late_at = utc_timestamp(6);
   END IF;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_apply;;
-CREATE PROCEDURE `postbox`.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE first_id, last_id bigint;
-  DECLARE was_refused, is_stale, has_aside, has_failed boolean;
-
-  -- A new search for each lane would pass the index entries of all those that are already released.
-  DECLARE leased CURSOR FOR
-    SELECT l.lane, l.head, l.last
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  OPEN leased;
-  lanes: LOOP
-    FETCH leased INTO this, first_id, last_id;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-    END IF;
-
-    SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR),
-      EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = name),
-      EXISTS (SELECT 1 FROM `postbox`.queue_outage o WHERE o.consumer = name)
-    INTO was_refused, is_stale, has_aside, has_failed
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
-    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
-
-    -- A handler that calls accept() finds the receiver's row, and skips its event. accept() cannot be replaced while
-    -- consumers call it, but it counts its refusals.
-    IF was_refused THEN
-      UPDATE `postbox`.queue e FORCE INDEX (PRIMARY)
-      STRAIGHT_JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
-      SET i.duplicates = 0,
-        e.state = 'skipped',
-        e.error = concat(
-          'accept() refused the event while it was queued, so the handler may have skipped it; ',
-          'hint: remove that call from the handler, and retry the event; ',
-          'if only another process made the call, the event is applied: discard it'
-        )
-      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
-        AND i.duplicates > 0;
-    END IF;
-
-    -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
-    IF is_stale THEN
-      INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
-      SELECT e.event_id, name, utc_timestamp(), e.digest
-      FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
-      ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
-    END IF;
-
-    -- A success ends its type's wait; see outages.sql.
-    IF has_failed THEN
-      DELETE FROM `postbox`.queue_outage
-      WHERE consumer = name AND event_type IN (
-        SELECT CAST(left(e.event_type, 255) AS binary)
-        FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-        WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
-      );
-    END IF;
-
-    INSERT INTO `postbox`.queue_applied (consumer, applied_at, event_id)
-    SELECT name, ended, e.event_id
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
-
-    -- concat() keeps the planner from using the index queue_state.
-    DELETE FROM `postbox`.queue
-    WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
-
-    IF has_aside THEN
-      CALL `postbox`.queue_mark_overtaken(name, this, last_id);
-    END IF;
-
-    CALL `postbox`.queue_advance(name, this);
-  END LOOP;
-  CLOSE leased;
-
-  DELETE FROM `postbox`.queue_lease
-  WHERE id = lease_id;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_close;;
-CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
-  DECLARE trial, blocks boolean;
-  DECLARE dead varbinary(9);
-  DECLARE due datetime(6);
-  DECLARE reason, listed, others mediumtext CHARACTER SET utf8mb4;
-
-  -- A new search for each lane would pass the index entries of all those that are already released.
-  DECLARE leased CURSOR FOR
-    SELECT l.lane, l.head, l.last
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  CALL `postbox`.queue_policy(lease_id, tries, backoff, backoff_max, blocks);
-
-  SELECT IF(blocks, 'dead', 'skipped'), c.event_types INTO dead, listed
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
-
-  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
-  FROM `postbox`.queue_lease s
-  WHERE s.id = lease_id;
-
-  OPEN leased;
-  lanes: LOOP
-    FETCH leased INTO this, first_id, last_id;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-
-    ELSEIF verdict = 'released' THEN
-      -- The events stay as they are.
-      BEGIN END;
-
-    ELSEIF verdict = 'deferred' THEN
-      -- The rest of the lane waits behind its first event, which may have a later time from queue_postpone().
-      UPDATE `postbox`.queue
-      SET retry_at = IF(size > 1 AND retry_at > due, retry_at, due),
-        error = coalesce(reason, 'the handler deferred the event'),
-        last_outcome = NULL
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-      -- A batch splits, or one event could defer all of them for ever.
-      IF size > 1 THEN
-        UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-        SET state = 'suspect'
-        WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state = 'new';
-      END IF;
-
-    ELSEIF verdict = 'ended' THEN
-      -- Any event of the lease may have left writes, so none of them runs again without an operator.
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = dead,
-        attempts = attempts + 1,
-        last_outcome = NULL,
-        error = concat(
-          'the handler ended its own transaction, so some of its writes may have stayed: ',
-          coalesce(reason, 'the worker stopped before the handler returned'),
-          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event'
-        )
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-
-    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN
-      -- It is unknown which event caused the failure, so no attempt is used. Each event runs alone next time.
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-
-    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
-      CALL `postbox`.queue_advance(name, this);
-      CALL `postbox`.queue_pass_over(name, this, first_id, coalesce(reason, 'no handler'), others);
-      ITERATE lanes;
-
-    ELSE
-      -- The event failed alone, and uses an attempt. MySQL assigns from left to right, so `attempts` must come last.
-      SET reason = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed');
-
-      UPDATE `postbox`.queue
-      SET error = reason,
-        history = right(concat(coalesce(history, ''), '\n', json_object(
-          'at', timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6)),
-          'attempts', attempts + 1,
-          'state', IF(verdict <> 'dead' AND attempts + 1 < tries, 'retry', 'dead'),
-          'error', left(substring_index(reason, '\n', 1), 300))), 8000),
-        retry_at = utc_timestamp(6)
-          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
-        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
-        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
-        attempts = attempts + 1
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-      CALL `postbox`.queue_count(name, 1, 0);
-    END IF;
-
-    -- A conflict with another transaction defers an event for at most 100 ms.
-    IF size = 1 AND (verdict = 'failed' OR verdict = 'deferred' AND due > utc_timestamp(6) + INTERVAL 100000 MICROSECOND) THEN
-      CALL `postbox`.queue_note_failure(name, this, first_id);
-    END IF;
-
-    CALL `postbox`.queue_advance(name, this);
-  END LOOP;
-  CLOSE leased;
-
-  IF verdict = 'ended' THEN
-    CALL `postbox`.queue_count(name, 1, 0);
-  END IF;
-
-  DELETE FROM `postbox`.queue_lease
-  WHERE id = lease_id;
-END;;
 DROP PROCEDURE IF EXISTS `postbox`.queue_settle;;
 CREATE PROCEDURE `postbox`.queue_settle(name varbinary(255))
 MODIFIES SQL DATA
@@ -5067,823 +4448,6 @@ BEGIN
 
   CALL `postbox`.queue_drop_kept(who);
   CALL `postbox`.queue_wake(who);
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_prepare_worker;;
-CREATE PROCEDURE `postbox`.queue_prepare_worker(
-  who       varbinary(255),
-  caller    binary(16),
-  OUT types longtext CHARACTER SET utf8mb4,
-  OUT late  longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE has_list, has_unhandled, has_parked, waits boolean;
-  DECLARE present, known bigint;
-  DECLARE started datetime(6);
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  SET late = '[]';
-
-  SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL,
-    w.revision, w.event_types, w.started_at,
-    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who),
-    EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
-    )
-  INTO has_list, present, waits, known, types, started, has_unhandled, has_parked
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-  WHERE c.consumer = who;
-
-  IF waits THEN
-    CALL `postbox`.queue_admit(who);
-
-    SELECT c.is_new OR c.may_replace IS NOT NULL, TRUE INTO waits, has_unhandled
-    FROM `postbox`.queue_consumer c
-    WHERE c.consumer = who;
-  END IF;
-
-  IF has_list IS NOT TRUE THEN
-    SET types = NULL;
-  ELSEIF caller IS NULL THEN
-    CALL `postbox`.queue_types_of(who, NULL, types);
-  ELSEIF (known = present) IS NOT TRUE THEN
-    CALL `postbox`.queue_types_of(who, caller, types);
-    CALL `postbox`.queue_find_aside(who);
-    SET has_unhandled = TRUE;
-
-    UPDATE `postbox`.queue_worker
-    SET event_types = types, revision = present
-    WHERE consumer = who AND id = caller;
-  END IF;
-
-  IF has_unhandled THEN
-    CALL `postbox`.queue_returning(who, types, started, late);
-  END IF;
-
-  -- A lane is owed nothing only if it is in the second day of a type that waits.
-  IF has_parked THEN
-    SELECT IF(count(*) > 0, json_array_append(late, '$', ''), late) INTO late
-    FROM (
-      SELECT 1
-      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
-        AND timestampdiff(DAY, '8000-01-01', l.due_at) NOT IN (
-          SELECT (crc32(o.event_type) & 131071) * 2 + 1
-          FROM `postbox`.queue_outage o
-          WHERE o.consumer = who AND o.since IS NOT NULL
-        )
-      LIMIT 1
-    ) owed;
-  END IF;
-
-  IF waits THEN
-    SET late = NULL;
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_lease_due;;
-CREATE PROCEDURE `postbox`.queue_lease_due(
-  name         varbinary(255),
-  taker        binary(16),
-  slots        int,                            -- the number of handlers that the worker can start at once
-  max          int,
-  batch        int,                            -- the most events in one lease
-  term_ms      bigint,                         -- the duration of a lease
-  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_lane()
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, this binary(16);
-  DECLARE taken, room, size int DEFAULT 0;
-  DECLARE start, bytes bigint DEFAULT 0;
-  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
-  DECLARE has_trial, trial, is_abandoned, is_refused, is_last, has_waits, is_parked boolean DEFAULT FALSE;
-  DECLARE own_rate varbinary(16);
-  DECLARE allowed, leased int DEFAULT 0;
-  DECLARE from_us bigint;
-  DECLARE interval_us double;
-  DECLARE types, late, others, refusals longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  CALL `postbox`.queue_prepare_worker(name, taker, types, late);
-  SET is_last = late IS NULL;
-
-  IF late <> '[]' AND max > 0 THEN
-    CALL `postbox`.queue_return(name, late, max);
-  END IF;
-
-  SELECT w.refused, coalesce(w.rate, c.rate),
-    EXISTS (SELECT 1 FROM `postbox`.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL),
-    EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lease s
-      WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
-    )
-  INTO refusals, own_rate, has_waits, has_trial
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = taker
-  WHERE c.consumer = name;
-
-  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
-
-    SET max = least(max, slots, allowed);
-    SET batch = least(batch, allowed DIV greatest(max, 1));
-  END IF;
-
-  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
-    SET lease_id = unhex(replace(uuid(), '-', '')),
-      room = batch,
-      size = 0,
-      trial = FALSE;
-
-    -- Fill one lease from the lanes that have been due for longest.
-    WHILE room > 0 AND NOT is_last DO
-      SELECT l.lane, l.head, l.due_at, e.last_outcome <=> 'abandoned',
-        refusals IS NOT NULL AND e.state IN ('new', 'suspect')
-          AND json_contains(refusals, json_quote(concat(e.schema_version, ' ', e.event_type)))
-      INTO this, start, due_from, is_abandoned, is_refused
-      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-      WHERE l.consumer = name AND l.due_at BETWEEN due_from AND utc_timestamp(6)
-        AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
-        AND (others = '[]' OR json_contains(others, json_quote(concat(e.schema_version, ' ', e.event_type))) IS NOT TRUE)
-      ORDER BY l.due_at
-      LIMIT 1;
-
-      -- A trial needs a free slot, and the worker takes nothing else until it has one.
-      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
-
-      SET is_parked = FALSE;
-      IF NOT is_last AND is_refused THEN
-        CALL `postbox`.queue_pass_over(name, this, start, NULL, others);
-      ELSEIF NOT is_last AND has_waits THEN
-        CALL `postbox`.queue_park(name, this, start, is_parked);
-      END IF;
-
-      IF NOT is_last AND (is_refused OR is_parked) THEN
-        -- As in queue_lease_lane().
-        SET bytes = bytes + 32768;
-        SET is_last = bytes >= 16777216;
-      ELSEIF NOT is_last THEN
-        SET trial = is_abandoned AND size = 0;
-        CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
-      END IF;
-    END WHILE;
-
-    IF size > 0 THEN
-      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
-      VALUES (
-        lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND
-      );
-
-      SET taken = taken + 1,
-        leased = leased + size,
-        has_trial = has_trial OR trial;
-    END IF;
-  END WHILE;
-
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_spend(name, leased, from_us, interval_us);
-  END IF;
-
-  -- A worker that ends when the queue is empty must not wait for its next heartbeat.
-  IF taken = 0 THEN
-    CALL `postbox`.queue_wake(name);
-  END IF;
-
-  -- Retention runs about once per 500 events or calls, and so needs no scheduler.
-  IF rand() * 500 < taken * batch + 1 THEN
-    CALL `postbox`.queue_expire(name);
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_lease_run;;
-CREATE PROCEDURE `postbox`.queue_lease_run(
-  name         varbinary(255),
-  this         binary(16),
-  start        bigint,
-  lease_id     binary(16),
-  INOUT room   int,
-  INOUT size   int,
-  INOUT bytes  bigint,
-  INOUT picked longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-leasing: BEGIN
-  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE has_waits, is_parked boolean;
-  DECLARE own_rate varbinary(16);
-  DECLARE size_before int DEFAULT size;
-  DECLARE allowed int;
-  DECLARE from_us bigint;
-  DECLARE interval_us double;
-
-  CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
-
-  IF late IS NULL THEN
-    SET room = 0;
-    LEAVE leasing;
-  END IF;
-
-  SELECT c.rate, EXISTS (SELECT 1 FROM `postbox`.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL)
-  INTO own_rate, has_waits
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
-
-  IF has_waits THEN
-    CALL `postbox`.queue_park(name, this, start, is_parked);
-  END IF;
-
-  -- As in queue_lease_lane().
-  IF is_parked THEN
-    SET bytes = bytes + 32768;
-    SET room = IF(bytes < 16777216, room, 0);
-    LEAVE leasing;
-  END IF;
-
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
-    SET room = least(room, allowed);
-  END IF;
-
-  CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
-
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_spend(name, size - size_before, from_us, interval_us);
-  END IF;
-
-  -- take() would choose this lane again.
-  IF others <> '[]' THEN
-    CALL `postbox`.queue_advance(name, this);
-    SET room = 0;
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.fail_lease;;
-CREATE PROCEDURE `postbox`.fail_lease(
-  lease   varchar(37) CHARACTER SET utf8mb4,
-  kind    varbinary(10),
-  code    blob,
-  number  int,
-  reason  longtext CHARACTER SET utf8mb4,
-  seconds double
-)
-MODIFIES SQL DATA
-SQL SECURITY INVOKER
-BEGIN
-  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
-  DECLARE note text CHARACTER SET utf8mb4;
-  DECLARE is_dead boolean DEFAULT FALSE;
-  DECLARE delay double DEFAULT 0.02;
-  DECLARE total bigint;
-
-  -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
-  DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
-
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the kind is unknown';
-
-  ELSEIF kind = 'not_begun' THEN
-    BEGIN END;
-
-  ELSEIF kind = 'external' THEN
-    -- Nothing was rolled back, so no retry is free.
-    SET outcome = 'failed';
-
-  ELSEIF (kind = 'ended' OR code = 'PB014' OR number = 30014) AND NOT is_rolled_back THEN
-    SET outcome = 'ended';
-
-  ELSEIF is_rolled_back OR code = '40001' THEN
-    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
-    CALL `postbox`.queue_count_conflict(lease_id, total);
-    SET delay = IF(total < 50, delay, 0.1),
-      note = IF(total MOD 50 = 0, concat('the event has had ', total, ' conflicts'), NULL);
-
-  ELSEIF kind = 'stale' THEN
-    -- The handler may expect a version that never returns, so each attempt has only five free retries.
-    CALL `postbox`.queue_count_conflict(lease_id, total);
-    SET outcome = IF(total MOD 6 = 0, 'failed', 'deferred');
-
-  ELSEIF kind = 'later' THEN
-    SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
-    CALL `postbox`.queue_postpone(lease_id, code, delay);
-
-  ELSEIF kind = 'permanent' THEN
-    SET outcome = 'dead';
-
-  ELSEIF kind = 'unhandled' THEN
-    SET outcome = 'unhandled';
-    CALL `postbox`.queue_note_refusal(lease_id);
-
-  ELSE
-    SET outcome = 'failed';
-    CALL `postbox`.queue_timeout_hint(lease_id, note);
-  END IF;
-
-  -- After end_lease(), any worker's sweep may delete the lease.
-  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
-  CALL `postbox`.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
-
-  -- end_lease() may have waited for a commit that was still in flight, and has applied the events.
-  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
-
-  SELECT outcome, note, is_dead;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_warnings;;
-CREATE PROCEDURE `postbox`.queue_warnings(
-  who      varbinary(255),
-  types    longtext CHARACTER SET utf8mb4,
-  late     longtext CHARACTER SET utf8mb4,
-  OUT list longtext CHARACTER SET utf8mb4
-)
-READS SQL DATA
-BEGIN
-  DECLARE name, type, quoted, code, message text CHARACTER SET utf8mb4;
-  DECLARE exact varbinary(1020);
-  DECLARE has_aside, is_wanted, is_coming, is_refused boolean;
-  DECLARE size, place, version int DEFAULT 0;
-  DECLARE leases, worker text CHARACTER SET utf8mb4;
-  DECLARE rests_at datetime(6);
-  DECLARE this binary(16);
-  DECLARE unhandled CURSOR FOR
-    SELECT u.event_type, u.aside_at IS NOT NULL
-    FROM `postbox`.queue_unhandled u
-    WHERE u.consumer = who AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
-    ORDER BY u.event_type
-    LIMIT 100;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET type = NULL;
-
-  SET list = '[]';
-  CALL `postbox`.queue_quote(who, name);
-
-  CALL `postbox`.queue_frozen(who, 15, leases, worker);
-
-  IF worker IS NOT NULL THEN
-    CALL `postbox`.queue_quote(worker, quoted);
-
-    SET message = concat(
-      'worker ', quoted, ' of consumer ', name, ' is silent, and this login cannot end its transactions, so their events ',
-      'wait; hint: stop that worker, or end its sessions in the database'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'frozen', 'subject', worker, 'text', message));
-  END IF;
-
-  SET exact = '';
-  outages: LOOP
-    SELECT min(o.event_type) INTO exact
-    FROM `postbox`.queue_outage o
-    WHERE o.consumer = who AND o.event_type > exact AND o.since IS NOT NULL;
-
-    IF exact IS NULL THEN
-      LEAVE outages;
-    END IF;
-
-    SET type = exact;
-    CALL `postbox`.queue_quote(type, quoted);
-
-    SET message = concat(
-      'the events of the type ', quoted, ' keep failing in consumer ', name, ', so they wait until one of them succeeds; ',
-      'hint: `postbox status` shows the error'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'outage', 'subject', type, 'text', message));
-  END LOOP;
-
-  REPEAT
-    CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
-
-    SELECT count(*) > 0 INTO is_refused
-    FROM `postbox`.queue_worker w
-    WHERE w.consumer = who AND json_contains(coalesce(w.refused, '[]'), json_quote(concat(version, ' ', type)));
-
-    IF is_refused AND json_contains(types, json_quote(type)) THEN
-      CALL `postbox`.queue_quote(type, quoted);
-
-      SET message = concat(
-        'no running worker of consumer ', name, ' has a handler for version ', version, ' of the type ', quoted,
-        ', so those events wait; hint: start a worker that has the handler'
-      );
-      SET list = json_merge_preserve(
-        list, json_object('code', 'version', 'subject', concat(version, ' ', type), 'text', message)
-      );
-    END IF;
-  UNTIL rests_at IS NULL END REPEAT;
-
-  -- No index has the types, so this counts the events of all.
-  SELECT count(*) INTO size
-  FROM (
-    SELECT 1
-    FROM `postbox`.queue e FORCE INDEX (queue_state)
-    WHERE e.consumer = who AND e.state = 'aside'
-    LIMIT 1000
-  ) counted;
-
-  OPEN unhandled;
-  listing: LOOP
-    FETCH unhandled INTO type, has_aside;
-
-    IF type IS NULL THEN
-      LEAVE listing;
-    END IF;
-
-    CALL `postbox`.queue_quote(type, quoted);
-    CALL `postbox`.queue_wants(who, type, is_wanted);
-
-    -- A worker that is just starting with the handler has not taken the events back yet.
-    SELECT count(*) > 0 INTO is_coming
-    FROM `postbox`.queue_declaration d
-    LEFT JOIN `postbox`.queue_worker w ON w.consumer = d.consumer AND w.id = d.declarer
-    WHERE d.consumer = who AND d.kind = 'worker'
-      AND json_contains(d.options, json_quote(type), '$.event_types')
-      AND (
-        w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
-        OR d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
-      );
-
-    IF NOT is_wanted OR is_coming OR late IS NULL OR json_contains(late, json_quote(type)) THEN
-      SET code = NULL;
-    ELSEIF NOT has_aside THEN
-      SET code = 'unhandled';
-      SET message = concat(
-        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events wait, and step ',
-        'aside after five minutes; hint: start a worker that has the handler'
-      );
-    ELSE
-      SET code = IF(size > 0, 'aside', NULL);
-      SET message = concat(
-        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events have stepped ',
-        'aside (at least ', size, ', with those of other types); hint: they return when a worker with the handler starts; ',
-        'if the handler is gone for good, run `postbox consumers remove ', name, ' --type ', quoted, '`'
-      );
-    END IF;
-
-    IF code IS NOT NULL THEN
-      SET list = json_merge_preserve(list, json_object('code', code, 'subject', type, 'text', message));
-    END IF;
-  END LOOP;
-  CLOSE unhandled;
-
-  -- A rename marks the events that it has moved as ignored by the old name.
-  SELECT IF(c.renamed_to IS NULL, coalesce(types, c.event_types), NULL) INTO types
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who;
-
-  WHILE place < json_length(types) DO
-    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
-      place = place + 1;
-    SET exact = left(type, 255);
-
-    -- By default, the outbox keeps an event for seven days.
-    SELECT count(*) INTO size
-    FROM (
-      SELECT 1
-      FROM `postbox`.queue_ignored i FORCE INDEX (queue_ignored_type)
-      WHERE i.consumer = who AND i.event_type = exact AND i.ignored_at > utc_timestamp(6) - INTERVAL 7 DAY
-      LIMIT 1000
-    ) counted;
-
-    IF size > 0 THEN
-      CALL `postbox`.queue_quote(type, quoted);
-
-      SET message = concat(
-        'consumer ', name, ' has ignored events of the type ', quoted, ' before that type was declared (at least ', size,
-        '); hint: to deliver them, run `postbox consumers backfill ', name, ' --ignored`; if another service has ',
-        'published them, see `postbox check`'
-      );
-      SET list = json_merge_preserve(list, json_object('code', 'ignored', 'subject', type, 'text', message));
-    END IF;
-  END WHILE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_mistakes;;
-CREATE PROCEDURE `postbox`.queue_mistakes(
-  who        varbinary(255),
-  caller     binary(16),
-  is_first   boolean,
-  INOUT list longtext CHARACTER SET utf8mb4
-)
-READS SQL DATA
-checking: BEGIN
-  DECLARE name, older, new_name, quoted, message text CHARACTER SET utf8mb4;
-  DECLARE running_since datetime(6);
-  DECLARE subscribed, has_late, lacks_relay boolean DEFAULT FALSE;
-
-  SELECT max(w.started_at), max(c.is_subscribed), max(c.may_replace), max(c.renamed_to), max(n.late_at >= w.started_at)
-  INTO running_since, subscribed, older, new_name, has_late
-  FROM `postbox`.queue_consumer c
-  JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-  LEFT JOIN `postbox`.queue_counter n ON n.consumer = c.consumer
-  WHERE c.consumer = who;
-
-  CALL `postbox`.queue_quote(who, name);
-
-  IF has_late AND new_name IS NULL THEN
-    SET message = concat(
-      'consumer ', name, ' has late events, whose aggregates moved on while they had no handler; they are dead, and block ',
-      'nothing; hint: `postbox events list --consumer ', name, ' --state dead` shows them'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'late', 'subject', '', 'text', message));
-  END IF;
-
-  -- The relay and the other workers of a deploy start at about the same time as this worker.
-  IF (running_since <= utc_timestamp(6) - INTERVAL 4 SECOND) IS NOT TRUE THEN
-    LEAVE checking;
-  END IF;
-
-  IF CAST(new_name AS binary) = who THEN
-    SET message = concat(
-      'consumer ', name, ' was moved to another database, so this worker gets no events; hint: run the worker on that database'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'moved', 'subject', '', 'text', message));
-    LEAVE checking;
-  ELSEIF new_name IS NOT NULL THEN
-    CALL `postbox`.queue_quote(new_name, quoted);
-
-    SET message = concat(
-      'consumer ', name, ' was renamed to ', quoted, ', so this worker gets no events; hint: deploy the new name, or after a ',
-      'rollback run `postbox consumers rename ', quoted, ' ', name, '`'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'old_name', 'subject', new_name, 'text', message));
-    LEAVE checking;
-  END IF;
-
-  IF older IS NOT NULL THEN
-    CALL `postbox`.queue_quote(older, quoted);
-
-    SET message = concat(
-      'consumer ', name, ' is new and waits, because it may be ', quoted, ' under a new name; hint: if it is, run ',
-      '`postbox consumers rename ', quoted, ' ', name, '`; if it is another consumer, run `postbox consumers add ', name,
-      '`; if it replaces a different consumer, rename that one instead'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'waits', 'subject', older, 'text', message));
-  END IF;
-
-  -- A configuration file names the source of a consumer that has not subscribed. A relay or a receiver that has the
-  -- consumer in its configuration renews a declaration.
-  IF subscribed AND NOT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who
-      AND d.kind IN ('file', 'option')
-      AND d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
-  ) THEN
-    CALL `postbox`.queue_lacks_relay(lacks_relay);
-  END IF;
-
-  IF lacks_relay THEN
-    SET message = concat(
-      'no relay runs, so consumer ', name, ' gets no new events; hint: start this program with `postbox run -- COMMAND`, ',
-      'or run `postbox relay` beside it'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'no_relay', 'subject', '', 'text', message));
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.subscribe;;
-CREATE PROCEDURE `postbox`.subscribe(name text CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who blob DEFAULT name;
-
-  -- `main` is the name of the stream, and commands take either kind of name.
-  IF who IS NULL
-    OR length(who) NOT BETWEEN 1 AND 100
-    OR name REGEXP '^[[:space:]]|[[:space:]]$|[[:cntrl:]]'
-    OR who = 'main'
-  THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the consumer must be a name of 1 to 100 bytes other than main, without spaces around it';
-  END IF;
-
-  INSERT INTO `postbox`.queue_receiver (consumer)
-  VALUES (who)
-  ON DUPLICATE KEY UPDATE consumer = consumer;
-
-  INSERT INTO `postbox`.queue_consumer
-    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
-  VALUES (who, 300, 1000, 300000, 5000, TRUE, 'whole', TRUE, TRUE)
-  ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_check_option;;
-CREATE PROCEDURE `postbox`.queue_check_option(given longtext CHARACTER SET utf8mb4, name text CHARACTER SET utf8mb4)
-NO SQL
-BEGIN
-  DECLARE exact blob DEFAULT name;
-  DECLARE value, item, label longtext CHARACTER SET utf8mb4;
-  DECLARE problem text CHARACTER SET utf8mb4;
-  DECLARE is_valid boolean DEFAULT FALSE;
-  DECLARE place int DEFAULT 0;
-
-  -- The ranges are those of the configuration file.
-  DECLARE lowest bigint DEFAULT CASE exact WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
-  DECLARE highest bigint DEFAULT CASE exact
-    WHEN 'attempts_max' THEN 1000000
-    WHEN 'backoff_ms' THEN 86400000
-    WHEN 'backoff_max_ms' THEN 2592000000
-    WHEN 'lease_ms' THEN 3600000
-    WHEN 'timeout_ms' THEN 2000000000
-  END;
-
-  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'worker', 'process', 'event_types', 'topics') THEN
-    SET problem = concat('unknown option ', left(name, 18),
-      '; hint: use event_types, topics, rate, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
-    SET problem = left(problem, 128);
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
-  END IF;
-
-  SET value = json_extract(given, concat('$.', name));
-
-  IF highest IS NOT NULL THEN
-    SET problem = concat('a whole number from ', lowest, ' to ', highest),
-      is_valid = IF(value REGEXP '^[0-9]{1,10}$', value, NULL) BETWEEN lowest AND highest;
-  ELSEIF exact = 'dead_blocks' THEN
-    SET problem = 'true or false',
-      is_valid = value IN ('true', 'false');
-  ELSEIF exact = 'rate' THEN
-    SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
-      is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
-  ELSEIF exact IN ('worker', 'process') THEN
-    SET problem = 'a UUID',
-      is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
-  ELSE
-    SET problem = 'null, or an array of 1 to 1000 full names of up to 255 characters',
-      is_valid = value = 'null' OR json_type(value) = 'ARRAY' AND json_length(value) BETWEEN 1 AND 1000;
-
-    -- A pattern would match no event type, and so drop the events that it was meant for.
-    WHILE is_valid AND value <> 'null' AND place < json_length(value) DO
-      SET item = json_extract(value, concat('$[', place, ']')),
-        label = json_unquote(item),
-        place = place + 1;
-
-      SET is_valid = json_type(item) = 'STRING'
-        AND char_length(label) BETWEEN 1 AND 255
-        AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
-        AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
-    END WHILE;
-
-    IF exact <> 'topics' AND label REGEXP '[*]|[#]$|(^|[.])>$' THEN
-      SET problem = 'full names, and no patterns';
-    END IF;
-  END IF;
-
-  IF is_valid IS NOT TRUE THEN
-    SET problem = left(concat(name, ' must be ', problem, ', but has ', coalesce(item, value, 'no value')), 128);
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.declare_consumer;;
-CREATE PROCEDURE `postbox`.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-declaring: BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE caller binary(16);
-  DECLARE listed, item longtext CHARACTER SET utf8mb4;
-  DECLARE is_renamed, is_listed, blocks boolean;
-  DECLARE place int DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  CALL `postbox`.queue_check_options(given);
-
-  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
-    listed = json_extract(given, '$.event_types');
-  SET listed = nullif(listed, 'null');
-
-  IF caller IS NOT NULL AND json_contains_path(given, 'one', '$.lease_ms') THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'a worker cannot set lease_ms, which holds for the whole consumer; hint: declare it without the key worker';
-  END IF;
-
-  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
-  WHERE c.consumer = who;
-
-  -- An old replica must still start. It gets no events.
-  IF is_renamed THEN
-    LEAVE declaring;
-  ELSEIF NOT is_listed THEN
-    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
-    CALL `postbox`.subscribe(name);
-  END IF;
-
-  -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
-  IF json_contains_path(given, 'one', '$.dead_blocks') THEN
-    SET blocks = json_contains(given, 'true', '$.dead_blocks');
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
-    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
-    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
-    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
-    c.dead_blocks = coalesce(blocks, c.dead_blocks),
-    c.rate = IF(json_contains_path(given, 'one', '$.rate'), nullif(json_value(given, '$.rate'), 'null'), c.rate),
-    c.may_replace = NULL
-  WHERE c.consumer = who AND caller IS NULL;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  REPLACE INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
-    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
-  );
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
-  WHERE c.consumer = who;
-
-  WHILE place < json_length(listed) DO
-    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
-    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
-      place = place + 1;
-
-    UPDATE `postbox`.queue_consumer c
-    SET c.event_types = json_merge_preserve(c.event_types, item)
-    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
-  END WHILE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.set_consumer;;
-CREATE PROCEDURE `postbox`.set_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE types, patterns longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE missing longtext CHARACTER SET utf8mb4 DEFAULT given;  -- what the existing declarations cannot express
-  DECLARE is_known, has_file boolean;
-  DECLARE discarded bigint DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  CALL `postbox`.queue_check_options(given);
-  CALL `postbox`.queue_add_names(types, json_extract(given, '$.event_types'), NULL);
-  CALL `postbox`.queue_add_names(patterns, json_extract(given, '$.topics'), NULL);
-
-  IF json_length(given) = 0 OR json_length(given) <> (types <> '[]') + (patterns <> '[]') THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
-  END IF;
-
-  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
-  SELECT count(*) INTO is_known
-  FROM `postbox`.queue_receiver r
-  WHERE r.consumer = who
-  FOR UPDATE;
-
-  SELECT count(*) > 0 AND is_known INTO is_known
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND c.renamed_to IS NULL
-  FOR UPDATE;
-
-  IF NOT is_known THEN
-    SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
-      MESSAGE_TEXT =
-        'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
-  END IF;
-
-  IF patterns <> '[]' THEN
-    CALL `postbox`.queue_narrow(who, '$.topics', patterns, missing);
-
-    SELECT count(*) > 0 INTO has_file
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL AND d.lapsed_us IS NULL;
-
-    -- The routes of an earlier file would still bring events under these topics.
-    UPDATE `postbox`.queue_declaration d
-    SET d.options = json_remove(d.options, '$.routes')
-    WHERE d.consumer = who AND d.replaced_us IS NOT NULL AND has_file;
-  END IF;
-
-  IF types <> '[]' THEN
-    CALL `postbox`.queue_narrow(who, '$.event_types', types, missing);
-  END IF;
-
-  -- A declaration in SQL outlasts every later file, so none is added if the others already give these lists.
-  IF json_length(missing) > 0 THEN
-    INSERT INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-    VALUES (who, unhex(replace(uuid(), '-', '')), 'sql', missing, now_us, now_us, now_us);
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.revision = c.revision + 1, c.event_types = IF(types = '[]', c.event_types, types)
-  WHERE c.consumer = who;
-
-  IF types <> '[]' THEN
-    -- The kept events of new types stay.
-    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
-    SET e.state = 'discarded', e.error = 'its type was removed from the consumer', e.discarded_by = NULL
-    WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NOT NULL
-      AND NOT json_contains(types, json_quote(e.event_type));
-    SET discarded = row_count();
-
-    DELETE FROM `postbox`.queue_unhandled
-    WHERE consumer = who AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4))) AND NOT EXISTS (
-      SELECT 1
-      FROM `postbox`.queue e FORCE INDEX (queue_state)
-      WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = queue_unhandled.event_type);
-  END IF;
-
-  INSERT INTO `postbox`.queue_operation (at, verb, consumer, selection, events, who)
-  VALUES (utc_timestamp(6), 'set', who, given, discarded, user());
 END;;
 DROP PROCEDURE IF EXISTS `postbox`.dispatch;;
 CREATE PROCEDURE `postbox`.dispatch(
@@ -6003,4 +4567,2006 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('queue', 8, 'af67dabbde4371c4', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+COMMIT;
+-- compatible-from: 1
+-- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
+-- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
+-- rebuilt. A run until empty waits for the stream.
+SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
+
+-- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
+SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
+
+ALTER TABLE `postbox`.queue_consumer
+  ADD COLUMN paused_until datetime(6),
+  ADD COLUMN pause_reason text CHARACTER SET utf8mb4,
+  ADD COLUMN is_ordered   boolean NOT NULL DEFAULT TRUE,
+  ADD COLUMN regroup_from binary(16),
+  ADD COLUMN split_into   mediumtext CHARACTER SET utf8mb4;
+
+ALTER TABLE `postbox`.queue_worker
+  ADD COLUMN delivered_at datetime(6);
+
+ALTER TABLE `postbox`.queue_type
+  ADD COLUMN consumers mediumblob;
+
+ALTER TABLE `postbox`.queue_future
+  MODIFY COLUMN event_type varbinary(1020) NOT NULL,
+  ADD COLUMN published_at datetime(6),
+  ADD KEY queue_future_lane (event_type, lane, id);
+
+ALTER TABLE `postbox`.queue
+  ADD COLUMN published_at   datetime(6),
+  ADD COLUMN is_backfill    boolean NOT NULL DEFAULT FALSE,
+  ADD COLUMN is_repeat      boolean NOT NULL DEFAULT FALSE,
+  ADD COLUMN aggregate_lane binary(16);
+
+ALTER TABLE `postbox`.queue_counter
+  ADD COLUMN first_applied_at datetime(6),
+  ADD COLUMN caught_up_us     bigint;
+
+ALTER TABLE `postbox`.queue_unhandled
+  ADD COLUMN inherit_through bigint,
+  ADD COLUMN inherited_lane  binary(16),
+  ADD COLUMN inherited_id    bigint;
+
+SET lock_wait_timeout = @postbox_lock_wait;
+
+DELIMITER ;;
+
+CREATE PROCEDURE `postbox`.queue_inspect_stream(
+  moment             datetime(6),
+  OUT has_other_sink boolean,
+  OUT is_behind      boolean,
+  OUT has_relay      boolean,
+  OUT is_paused      boolean,
+  OUT is_failing     boolean
+)
+READS SQL DATA
+inspecting: BEGIN
+  -- A table is missing, belongs to somebody else, or may not be read.
+  DECLARE EXIT HANDLER FOR 1146, 1054, 1142 BEGIN END;
+
+  -- A relay that prints, or that also fills queues in other databases, still serves the subscribers.
+  SELECT
+    max(l.has_sink AND json_unquote(json_extract(
+      l.destinations,
+      concat('$.reports[', greatest(json_length(l.destinations, '$.reports') - 1, 0), '].destination')
+    )) NOT REGEXP '^(queue|stdout)'),
+    max(l.owner IS NOT NULL AND l.expires_at > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))) IS TRUE,
+    max(l.error IS NOT NULL)
+  INTO has_other_sink, has_relay, is_failing
+  FROM `postbox`.table_lease l
+  WHERE l.stream = 'main';
+
+  IF moment IS NULL THEN
+    LEAVE inspecting;
+  END IF;
+
+  -- An event that has failed, and those behind it, may wait for long.
+  SELECT EXISTS (
+    SELECT 1
+    FROM `postbox`.outbox o
+    WHERE o.published_at IS NULL AND o.created_at <= moment AND (o.available_at <= moment) IS NOT FALSE
+      AND NOT EXISTS (
+        SELECT 1
+        FROM `postbox`.table_held h
+        WHERE h.row_key = CAST(o.id AS binary) AND h.stream = 'main' AND h.state <> 'delayed')
+  ), (
+    SELECT p.verb = 'pause'
+    FROM `postbox`.table_operation p
+    WHERE p.stream = 'main' AND p.verb IN ('pause', 'resume')
+    ORDER BY p.id DESC
+    LIMIT 1
+  )
+  INTO is_behind, is_paused;
+END;;
+CREATE PROCEDURE `postbox`.queue_await_events(
+  who           varbinary(255),
+  caller        binary(16),
+  OUT must_wait boolean,
+  OUT obstacle  text CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+awaiting: BEGIN
+  DECLARE started, delivered datetime(6);
+  DECLARE age_s, caught_up bigint;
+  DECLARE is_asked, paused, subscribed, has_stream, has_receiver boolean;
+  DECLARE has_other_sink, is_behind, has_relay, is_stream_paused, is_failing boolean;
+  DECLARE mistakes longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE name, problem text CHARACTER SET utf8mb4;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  SET must_wait = FALSE;
+
+  -- A worker of release 0.7.0 would take an obstacle for success. An old name stores no declaration.
+  SELECT json_contains_path(d.options, 'one', '$.order') OR c.renamed_to IS NOT NULL,
+    c.is_paused OR c.paused_until > utc_timestamp(6), c.is_subscribed,
+    w.started_at, w.delivered_at, timestampdiff(SECOND, w.started_at, utc_timestamp(6))
+  INTO is_asked, paused, subscribed, started, delivered, age_s
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.declarer = caller
+  WHERE c.consumer = who;
+
+  IF is_asked IS NOT TRUE THEN
+    LEAVE awaiting;
+  END IF;
+
+  CALL `postbox`.queue_quote(who, name);
+  CALL `postbox`.queue_mistakes(who, NULL, FALSE, mistakes);
+
+  SELECT max(m.message) INTO obstacle
+  FROM JSON_TABLE(
+    mistakes,
+    '$[*]' COLUMNS (code varchar(20) PATH '$.code', message text CHARACTER SET utf8mb4 PATH '$.text')
+  ) m
+  WHERE m.code IN ('moved', 'old_name', 'waits', 'other_sink');
+
+  IF obstacle IS NOT NULL OR paused THEN
+    SET must_wait = (obstacle IS NOT NULL AND age_s < 4) IS TRUE;
+    SET obstacle = IF(must_wait, NULL, obstacle);
+    LEAVE awaiting;
+  END IF;
+
+  SELECT max(json_contains(d.options, '"main"', '$.streams')), max(json_contains_path(d.options, 'one', '$.broker'))
+  INTO has_stream, has_receiver
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who AND d.kind = 'file' AND d.live_until_us > now_us;
+
+  IF delivered IS NULL THEN
+    CALL `postbox`.queue_inspect_stream(
+      IF(subscribed OR has_stream, started, NULL), has_other_sink, is_behind, has_relay, is_stream_paused, is_failing);
+
+    IF is_behind THEN
+      SET obstacle = concat('consumer ', name, ' cannot get the events that wait in the outbox, because ', CASE
+        WHEN is_stream_paused THEN 'stream main is paused; hint: run `postbox resume main`'
+        WHEN NOT has_relay AND age_s >= 10 THEN
+          'no relay runs; hint: start this program with `postbox run -- COMMAND`, or run `postbox relay` beside it'
+        WHEN is_failing AND age_s >= 60 THEN 'stream main fails; hint: `postbox status` says why'
+      END);
+      SET must_wait = obstacle IS NULL;
+      LEAVE awaiting;
+    END IF;
+
+    SET delivered = utc_timestamp(6);
+
+    UPDATE `postbox`.queue_worker
+    SET delivered_at = delivered
+    WHERE consumer = who AND id = caller;
+  END IF;
+
+  IF has_receiver THEN
+    SELECT r.error, n.caught_up_us INTO problem, caught_up
+    FROM `postbox`.queue_receiver r
+    LEFT JOIN `postbox`.queue_counter n ON n.consumer = r.consumer
+    WHERE r.consumer = who;
+
+    SET must_wait = (caught_up > timestampdiff(MICROSECOND, '1970-01-01', delivered)) IS NOT TRUE;
+
+    IF must_wait AND problem IS NOT NULL AND age_s >= 60 THEN
+      SET obstacle = concat('the receiver of consumer ', name, ' cannot read its broker: ', problem),
+        must_wait = FALSE;
+    END IF;
+  END IF;
+END;;
+CREATE PROCEDURE `postbox`.queue_begin_inheritance(who varbinary(255))
+MODIFIES SQL DATA
+beginning: BEGIN
+  DECLARE own_ids_from bigint DEFAULT 100000000000;
+  DECLARE own_order longtext CHARACTER SET utf8mb4;
+  DECLARE declared_at datetime(6);
+  DECLARE newest bigint;
+
+  CALL `postbox`.queue_latest_option(who, '$.relay.order', own_order);
+
+  SELECT max((SELECT max(f.id) FROM `postbox`.queue_future f)) INTO newest
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND c.is_subscribed;
+
+  IF newest IS NULL OR own_order <=> '"sequence"' THEN
+    LEAVE beginning;
+  END IF;
+
+  -- Release 0.7.0 has numbered a consumer's events from 1.
+  UPDATE `postbox`.queue_receiver
+  SET last_id = last_id + own_ids_from
+  WHERE consumer = who AND last_id < own_ids_from;
+
+  IF row_count() > 0 THEN
+    UPDATE `postbox`.queue
+    SET id = id + own_ids_from
+    WHERE consumer = who;
+
+    UPDATE `postbox`.queue_lane
+    SET head = head + own_ids_from
+    WHERE consumer = who;
+  END IF;
+
+  SELECT coalesce(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL min(d.first_us) MICROSECOND, utc_timestamp(6)) INTO declared_at
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who;
+
+  INSERT INTO `postbox`.queue_unhandled (consumer, event_type, since, aside_at, inherit_through)
+  SELECT who, t.event_type, utc_timestamp(6), utc_timestamp(6), newest
+  FROM `postbox`.queue_type t
+  WHERE t.first_at > declared_at - INTERVAL 1 HOUR
+  ON DUPLICATE KEY UPDATE aside_at = coalesce(aside_at, utc_timestamp(6)), inherit_through = newest;
+END;;
+CREATE PROCEDURE `postbox`.queue_inherit_events(
+  who         varbinary(255),
+  type        varbinary(1020),
+  through     bigint,      -- the highest id
+  last_lane   binary(16),
+  INOUT this  binary(16),
+  INOUT place bigint,
+  INOUT room  int
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE pattern, ids longtext CHARACTER SET utf8mb4;
+  DECLARE is_fresh, is_last, ordered boolean DEFAULT FALSE;
+  DECLARE inherited int DEFAULT 0;
+  DECLARE page CURSOR FOR
+    SELECT f.lane, f.id,
+      f.id <= through AND i.event_id IS NULL
+        AND (pattern IS NULL OR CONVERT(f.topic USING utf8mb4) COLLATE utf8mb4_bin REGEXP pattern)
+    FROM `postbox`.queue_future f FORCE INDEX (queue_future_lane)
+    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
+    WHERE f.event_type = type AND (f.lane = this AND f.id > place OR f.lane > this AND f.lane <= last_lane)
+    ORDER BY f.lane, f.id
+    LIMIT room;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_last = TRUE;
+
+  CALL `postbox`.queue_topic_pattern(who, pattern);
+
+  OPEN page;
+  FETCH page INTO this, place, is_fresh;
+
+  WHILE NOT is_last DO
+    SET room = room - 1,
+      inherited = inherited + is_fresh,
+      ids = concat_ws(',', ids, IF(is_fresh, place, NULL));
+
+    FETCH page INTO this, place, is_fresh;
+  END WHILE;
+  CLOSE page;
+
+  SET ids = concat('[', trim(LEADING ',' FROM coalesce(ids, '')), ']');
+
+  SELECT c.is_ordered INTO ordered
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who;
+
+  INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
+  SELECT f.event_id, who, utc_timestamp(), f.digest
+  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
+  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id;
+
+  INSERT INTO `postbox`.queue (
+    consumer, id, event_id, lane, aggregate_lane, state, is_raw, received_at, error, aggregate_seq, schema_version,
+    topic, event_type, aggregate_type, aggregate_id, content_type, headers, payload, digest, published_at)
+  SELECT
+    who, f.id, f.event_id, IF(ordered, f.lane, f.event_id), IF(ordered, NULL, nullif(f.lane, f.event_id)),
+    'aside', FALSE, utc_timestamp(6), 'its type is new, so it is kept for a handler', f.aggregate_seq, f.schema_version,
+    f.topic, CONVERT(f.event_type USING utf8mb4), f.aggregate_type, f.aggregate_id, f.content_type, f.headers, f.payload,
+    f.digest, coalesce(f.published_at, f.stored_at)
+  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
+  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
+  WHERE f.headers IS NOT NULL;
+
+  -- An event without its content counts as ignored, so that its workers learn how to get it from the outbox.
+  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
+  SELECT who, f.event_id, f.event_type, utc_timestamp(6)
+  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
+  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
+  WHERE f.headers IS NULL;
+
+  UPDATE `postbox`.queue_receiver
+  SET received = received + inherited
+  WHERE consumer = who;
+END;;
+CREATE PROCEDURE `postbox`.queue_inherit_page(
+  who             varbinary(255),
+  types           longtext CHARACTER SET utf8mb4,
+  OUT is_complete boolean
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE type varbinary(1020);
+  DECLARE this binary(16);
+  DECLARE through, place bigint;
+  DECLARE room int DEFAULT 2000;
+  DECLARE pending CURSOR FOR
+    SELECT u.event_type, u.inherit_through, coalesce(u.inherited_lane, unhex(repeat('0', 32))), coalesce(u.inherited_id, 0)
+    FROM `postbox`.queue_unhandled u
+    WHERE u.consumer = who AND u.inherit_through IS NOT NULL
+      AND (types IS NULL OR json_contains(types, json_quote(CONVERT(u.event_type USING utf8mb4))));
+  DECLARE EXIT HANDLER FOR NOT FOUND SET is_complete = TRUE;
+
+  SET is_complete = FALSE;
+
+  OPEN pending;
+  WHILE room > 0 DO
+    FETCH pending INTO type, through, this, place;
+    CALL `postbox`.queue_inherit_events(who, type, through, unhex(repeat('F', 32)), this, place, room);
+
+    UPDATE `postbox`.queue_unhandled
+    SET inherit_through = IF(room = 0, through, NULL),
+      inherited_lane = IF(room = 0, this, NULL),
+      inherited_id = IF(room = 0, place, NULL)
+    WHERE consumer = who AND event_type = type;
+  END WHILE;
+END;;
+CREATE PROCEDURE `postbox`.queue_inherit_lane(who varbinary(255), this binary(16), through bigint, OUT has_inherited boolean)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE type varbinary(1020);
+  DECLARE highest, place bigint;
+  DECLARE room int;
+  DECLARE pending CURSOR FOR
+    SELECT u.event_type, least(u.inherit_through, through)
+    FROM `postbox`.queue_unhandled u
+    WHERE u.consumer = who AND u.inherit_through IS NOT NULL AND (
+      SELECT f.id
+      FROM `postbox`.queue_future f FORCE INDEX (queue_future_lane)
+      LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
+      WHERE f.event_type = u.event_type AND f.lane = this AND f.id <= least(u.inherit_through, through) AND i.event_id IS NULL
+      LIMIT 1) IS NOT NULL;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SET has_inherited = FALSE;
+
+  OPEN pending;
+  LOOP
+    FETCH pending INTO type, highest;
+
+    SET has_inherited = TRUE,
+      place = 0,
+      room = 2147483647;
+    CALL `postbox`.queue_inherit_events(who, type, highest, this, this, place, room);
+  END LOOP;
+END;;
+CREATE PROCEDURE `postbox`.queue_rename_arguments(
+  who           varbinary(255),
+  older         varbinary(255),
+  OUT arguments text CHARACTER SET utf8mb4
+)
+READS SQL DATA
+BEGIN
+  DECLARE name, quoted text CHARACTER SET utf8mb4;
+  DECLARE own, kept, type longtext CHARACTER SET utf8mb4;
+  DECLARE latest longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE is_wanted, has_moved boolean DEFAULT FALSE;
+  DECLARE shared, place int DEFAULT 0;
+  DECLARE waiting CURSOR FOR
+    SELECT c.consumer
+    FROM `postbox`.queue_consumer c
+    WHERE c.may_replace = older AND (c.is_subscribed IS NOT FALSE OR c.consumer = who)
+    ORDER BY c.consumer;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SET own = (SELECT c.event_types FROM `postbox`.queue_consumer c WHERE c.consumer = who),
+    kept = (
+      SELECT json_extract(d.options, '$.event_types')
+      FROM `postbox`.queue_declaration d
+      WHERE d.consumer = older AND d.kind <> 'sql' AND json_contains_path(d.options, 'one', '$.event_types')
+      ORDER BY d.declared_us DESC
+      LIMIT 1);
+  CALL `postbox`.queue_add_names(latest, kept, NULL);
+
+  WHILE place < json_length(own) DO
+    SET type = json_unquote(json_extract(own, concat('$[', place, ']'))),
+      place = place + 1;
+
+    IF json_contains(latest, json_quote(type)) THEN
+      SET shared = shared + 1;
+    ELSE
+      CALL `postbox`.queue_wants(older, type, is_wanted);
+      SET has_moved = has_moved OR is_wanted;
+    END IF;
+  END WHILE;
+
+  CALL `postbox`.queue_quote(older, arguments);
+
+  -- The old name stays if its latest release has given a type to this consumer, and has kept another.
+  IF has_moved AND shared < json_length(latest) THEN
+    SET arguments = concat(arguments, ' ', arguments);
+  END IF;
+
+  OPEN waiting;
+  LOOP
+    FETCH waiting INTO name;
+    CALL `postbox`.queue_quote(name, quoted);
+    SET arguments = concat(arguments, ' ', quoted);
+  END LOOP;
+END;;
+CREATE PROCEDURE `postbox`.queue_has_other_topics(who varbinary(255), older varbinary(255), OUT has_other boolean)
+READS SQL DATA
+BEGIN
+  DECLARE own, other longtext CHARACTER SET utf8mb4;
+  DECLARE allowed, shared longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+
+  CALL `postbox`.queue_latest_option(who, '$.broker', own);
+  CALL `postbox`.queue_latest_option(older, '$.broker', other);
+  SET has_other = (own = other) IS TRUE;
+
+  IF has_other THEN
+    CALL `postbox`.queue_latest_option(who, '$.topics', own);
+    CALL `postbox`.queue_latest_option(older, '$.topics', other);
+    CALL `postbox`.queue_add_names(allowed, other, NULL);
+    CALL `postbox`.queue_add_names(shared, own, allowed);
+
+    SET has_other = (shared = '[]' AND concat(nullif(own, 'null'), nullif(other, 'null')) NOT REGEXP '[*>]') IS TRUE;
+  END IF;
+END;;
+CREATE PROCEDURE `postbox`.queue_count_shared(who varbinary(255), older varbinary(255), OUT shared int)
+READS SQL DATA
+BEGIN
+  -- No list can have the type `*`, so only a consumer of all types wants it.
+  DECLARE types longtext CHARACTER SET utf8mb4 DEFAULT '["*"]';
+  DECLARE own, other, type longtext CHARACTER SET utf8mb4;
+  DECLARE has_other_topics, is_wanted boolean;
+  DECLARE place int DEFAULT 0;
+
+  SELECT max(IF(c.consumer = who, c.event_types, NULL)), max(IF(c.consumer = older, c.event_types, NULL)) INTO own, other
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer IN (who, older);
+
+  CALL `postbox`.queue_add_names(types, own, NULL);
+  CALL `postbox`.queue_add_names(types, other, NULL);
+  CALL `postbox`.queue_has_other_topics(who, older, has_other_topics);
+
+  SET shared = 0;
+
+  WHILE place < json_length(types) AND NOT has_other_topics DO
+    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
+      place = place + 1;
+
+    CALL `postbox`.queue_wants(who, type, is_wanted);
+
+    IF is_wanted THEN
+      CALL `postbox`.queue_wants(older, type, is_wanted);
+      SET shared = shared + is_wanted;
+    END IF;
+  END WHILE;
+END;;
+CREATE PROCEDURE `postbox`.queue_choose_order(who varbinary(255))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE chosen, source varbinary(16);
+  DECLARE place int DEFAULT 1;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  -- A file's sequence order is among the keys that only a relay reads.
+  WHILE chosen IS NULL AND place <= 3 DO
+    SET source = elt(place, 'file', 'sql', 'worker'),
+      place = place + 1;
+
+    SELECT coalesce(nullif(json_value(d.options, '$.order'), 'null'), nullif(json_value(d.options, '$.relay.order'), 'arrival'))
+    INTO chosen
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND d.kind = source AND (d.kind <> 'sql' OR json_contains_path(d.options, 'one', '$.order'))
+    ORDER BY d.declared_us DESC
+    LIMIT 1;
+  END WHILE;
+
+  UPDATE `postbox`.queue_consumer
+  SET is_ordered = NOT is_ordered, regroup_from = unhex(repeat('0', 32))
+  WHERE consumer = who AND is_ordered = (chosen <=> 'none');
+END;;
+CREATE PROCEDURE `postbox`.queue_regroup(who varbinary(255), ordered boolean, INOUT next_lane binary(16))
+MODIFIES SQL DATA
+regrouping: BEGIN
+  DECLARE this, target binary(16);
+  DECLARE place bigint;
+  DECLARE is_in_lane, is_leased boolean;
+  DECLARE room int DEFAULT 500;
+  DECLARE page CURSOR FOR
+    SELECT e.lane, e.id, IF(ordered, e.aggregate_lane, e.event_id), e.state IN ('new', 'suspect', 'dead')
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    WHERE e.consumer = who AND e.lane >= next_lane
+      AND IF(ordered, e.aggregate_lane IS NOT NULL, e.lane <> e.event_id AND e.state <> 'early')
+    ORDER BY e.lane, e.id
+    LIMIT room;
+  DECLARE EXIT HANDLER FOR NOT FOUND SET next_lane = NULL;
+
+  SELECT count(*) > 0 INTO is_leased
+  FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+  WHERE l.consumer = who AND l.due_at IS NULL;
+
+  OPEN page;
+  WHILE room > 0 DO
+    FETCH page INTO this, place, target, is_in_lane;
+
+    IF is_leased THEN
+      LEAVE regrouping;
+    END IF;
+
+    -- Without order, no event is late.
+    UPDATE `postbox`.queue
+    SET lane = target,
+      aggregate_lane = IF(ordered, NULL, this),
+      last_outcome = IF(state = 'aside', nullif(last_outcome, 'overtaken'), last_outcome)
+    WHERE consumer = who AND lane = this AND id = place;
+
+    IF is_in_lane THEN
+      INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
+      VALUES (who, target, place, utc_timestamp(6))
+      ON DUPLICATE KEY UPDATE head = least(head, place);
+
+      CALL `postbox`.queue_advance(who, target);
+      CALL `postbox`.queue_advance(who, this);
+    END IF;
+
+    SET next_lane = this,
+      room = room - 1;
+  END WHILE;
+END;;
+CREATE PROCEDURE `postbox`.queue_pause(lease_id binary(16), seconds double, reason longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(255);
+  DECLARE ends_at datetime(6) DEFAULT utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND;
+
+  SELECT max(s.consumer) INTO who
+  FROM `postbox`.queue_lease s
+  WHERE s.id = lease_id AND s.state = 'open' AND s.outcome IS NULL;
+
+  UPDATE `postbox`.queue_consumer
+  SET paused_until = ends_at, pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
+  WHERE consumer = who AND (paused_until < ends_at) IS NOT FALSE;
+END;;
+CREATE FUNCTION `postbox`.pause_consumer(
+  lease   varchar(37) CHARACTER SET utf8mb4,
+  seconds double,
+  reason  longtext CHARACTER SET utf8mb4
+)
+RETURNS boolean
+NOT DETERMINISTIC READS SQL DATA
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+
+  IF coalesce(seconds NOT BETWEEN 0 AND 2592000, TRUE) THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'seconds must be 0 to 2592000 (30 days)';
+  END IF;
+
+  CALL `postbox`.queue_pause(lease_id, seconds, reason);
+  RETURN `postbox`.defer(lease, 0, reason);
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.subscribe;;
+CREATE PROCEDURE `postbox`.subscribe(name text CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who blob DEFAULT name;
+
+  -- `main` is the name of the stream, and commands take either kind of name.
+  IF who IS NULL
+    OR length(who) NOT BETWEEN 1 AND 100
+    OR name REGEXP '^[[:space:]]|[[:space:]]$|[[:cntrl:]]'
+    OR who = 'main'
+  THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the consumer must be a name of 1 to 100 bytes other than main, without spaces around it';
+  END IF;
+
+  -- The lower ids are for inherited events.
+  INSERT INTO `postbox`.queue_receiver (consumer, last_id)
+  VALUES (who, 100000000000)
+  ON DUPLICATE KEY UPDATE consumer = consumer;
+
+  INSERT INTO `postbox`.queue_consumer
+    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
+  VALUES (who, 300, 1000, 300000, 5000, TRUE, 'whole', TRUE, TRUE)
+  ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_check_option;;
+CREATE PROCEDURE `postbox`.queue_check_option(given longtext CHARACTER SET utf8mb4, name text CHARACTER SET utf8mb4)
+NO SQL
+BEGIN
+  DECLARE exact blob DEFAULT name;
+  DECLARE value, item, label longtext CHARACTER SET utf8mb4;
+  DECLARE problem text CHARACTER SET utf8mb4;
+  DECLARE is_valid boolean DEFAULT FALSE;
+  DECLARE place int DEFAULT 0;
+
+  -- The ranges are those of the configuration file.
+  DECLARE lowest bigint DEFAULT CASE exact WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
+  DECLARE highest bigint DEFAULT CASE exact
+    WHEN 'attempts_max' THEN 1000000
+    WHEN 'backoff_ms' THEN 86400000
+    WHEN 'backoff_max_ms' THEN 2592000000
+    WHEN 'lease_ms' THEN 3600000
+    WHEN 'timeout_ms' THEN 2000000000
+  END;
+
+  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'order', 'worker', 'process', 'event_types', 'topics') THEN
+    SET problem = concat('unknown option ', left(name, 18),
+      '; hint: use event_types, topics, rate, order, attempts_max, backoff_ms, lease_ms or dead_blocks');
+    SET problem = left(problem, 128);
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
+  END IF;
+
+  SET value = json_extract(given, concat('$.', name));
+
+  IF highest IS NOT NULL THEN
+    SET problem = concat('a whole number from ', lowest, ' to ', highest),
+      is_valid = IF(value REGEXP '^[0-9]{1,10}$', value, NULL) BETWEEN lowest AND highest;
+  ELSEIF exact = 'dead_blocks' THEN
+    SET problem = 'true or false',
+      is_valid = value IN ('true', 'false');
+  ELSEIF exact = 'rate' THEN
+    SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
+      is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
+  ELSEIF exact = 'order' THEN
+    SET problem = 'arrival or none',
+      is_valid = CAST(value AS binary) IN ('"arrival"', '"none"', 'null');
+  ELSEIF exact IN ('worker', 'process') THEN
+    SET problem = 'a UUID',
+      is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
+  ELSE
+    SET problem = 'null, or an array of 1 to 1000 full names of up to 255 characters',
+      is_valid = value = 'null' OR json_type(value) = 'ARRAY' AND json_length(value) BETWEEN 1 AND 1000;
+
+    -- A pattern would match no event type, and so drop the events that it was meant for.
+    WHILE is_valid AND value <> 'null' AND place < json_length(value) DO
+      SET item = json_extract(value, concat('$[', place, ']')),
+        label = json_unquote(item),
+        place = place + 1;
+
+      SET is_valid = json_type(item) = 'STRING'
+        AND char_length(label) BETWEEN 1 AND 255
+        AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
+        AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
+    END WHILE;
+
+    IF exact <> 'topics' AND label REGEXP '[*]|[#]$|(^|[.])>$' THEN
+      SET problem = 'full names, and no patterns';
+    END IF;
+  END IF;
+
+  IF is_valid IS NOT TRUE THEN
+    SET problem = left(concat(name, ' must be ', problem, ', but has ', coalesce(item, value, 'no value')), 128);
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
+  END IF;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.declare_consumer;;
+CREATE PROCEDURE `postbox`.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+declaring: BEGIN
+  DECLARE who blob DEFAULT name;
+  DECLARE caller binary(16);
+  DECLARE listed, item longtext CHARACTER SET utf8mb4;
+  DECLARE is_renamed, is_listed, blocks boolean;
+  DECLARE place int DEFAULT 0;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  CALL `postbox`.queue_check_options(given);
+
+  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
+    listed = json_extract(given, '$.event_types');
+  SET listed = nullif(listed, 'null');
+
+  IF caller IS NOT NULL AND json_contains_path(given, 'one', '$.lease_ms') THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'a worker cannot set lease_ms, which holds for the whole consumer; hint: declare it without the key worker';
+  END IF;
+
+  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
+  WHERE c.consumer = who;
+
+  -- An old replica must still start. It gets no events.
+  IF is_renamed THEN
+    LEAVE declaring;
+  ELSEIF NOT is_listed THEN
+    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
+    CALL `postbox`.subscribe(name);
+  END IF;
+
+  -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
+  IF json_contains_path(given, 'one', '$.dead_blocks') THEN
+    SET blocks = json_contains(given, 'true', '$.dead_blocks');
+  END IF;
+
+  UPDATE `postbox`.queue_consumer c
+  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
+    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
+    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
+    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
+    c.dead_blocks = coalesce(blocks, c.dead_blocks),
+    c.rate = IF(json_contains_path(given, 'one', '$.rate'), nullif(json_value(given, '$.rate'), 'null'), c.rate),
+    c.may_replace = NULL
+  WHERE c.consumer = who AND caller IS NULL;
+
+  -- A worker has 15 seconds for its first heartbeat.
+  REPLACE INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
+    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
+  );
+
+  UPDATE `postbox`.queue_consumer c
+  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
+  WHERE c.consumer = who;
+
+  CALL `postbox`.queue_choose_order(who);
+
+  WHILE place < json_length(listed) DO
+    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
+    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
+      place = place + 1;
+
+    UPDATE `postbox`.queue_consumer c
+    SET c.event_types = json_merge_preserve(c.event_types, item)
+    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
+  END WHILE;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_prepare_worker;;
+CREATE PROCEDURE `postbox`.queue_prepare_worker(
+  who       varbinary(255),
+  caller    binary(16),
+  OUT types longtext CHARACTER SET utf8mb4,
+  OUT late  longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE has_list, has_unhandled, waits, paused, is_complete boolean;
+  DECLARE present, known bigint;
+  DECLARE started datetime(6);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  SET late = '[]';
+
+  SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL,
+    c.is_paused OR c.paused_until > utc_timestamp(6),
+    w.revision, w.event_types, w.started_at,
+    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who)
+  INTO has_list, present, waits, paused, known, types, started, has_unhandled
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+  WHERE c.consumer = who;
+
+  IF waits THEN
+    CALL `postbox`.queue_admit(who);
+
+    SELECT c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL, TRUE INTO waits, has_unhandled
+    FROM `postbox`.queue_consumer c
+    WHERE c.consumer = who;
+  END IF;
+
+  IF has_list IS NOT TRUE THEN
+    SET types = NULL;
+  ELSEIF caller IS NULL THEN
+    CALL `postbox`.queue_types_of(who, NULL, types);
+  ELSEIF (known = present) IS NOT TRUE THEN
+    CALL `postbox`.queue_types_of(who, caller, types);
+    CALL `postbox`.queue_find_aside(who);
+    SET has_unhandled = TRUE;
+
+    UPDATE `postbox`.queue_worker
+    SET event_types = types, revision = present
+    WHERE consumer = who AND id = caller;
+  END IF;
+
+  IF has_unhandled THEN
+    CALL `postbox`.queue_returning(who, types, started, late);
+  END IF;
+
+  IF waits OR paused THEN
+    SET late = NULL;
+  ELSEIF late <> '[]' THEN
+    CALL `postbox`.queue_inherit_page(who, late, is_complete);
+    SET late = IF(is_complete, late, NULL);
+  END IF;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_lease_due;;
+CREATE PROCEDURE `postbox`.queue_lease_due(
+  name         varbinary(255),
+  taker        binary(16),
+  slots        int,                            -- the number of handlers that the worker can start at once
+  max          int,
+  batch        int,                            -- the most events in one lease
+  term_ms      bigint,                         -- the duration of a lease
+  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_lane()
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id, this binary(16);
+  DECLARE taken, room, size int DEFAULT 0;
+  DECLARE start, bytes bigint DEFAULT 0;
+  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
+  DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
+  DECLARE own_rate varbinary(16);
+  DECLARE allowed, leased int DEFAULT 0;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
+  DECLARE types, late, others, refusals longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  CALL `postbox`.queue_prepare_worker(name, taker, types, late);
+  SET is_last = late IS NULL;
+
+  IF late <> '[]' AND max > 0 THEN
+    CALL `postbox`.queue_return(name, late, max);
+  END IF;
+
+  SELECT w.refused, coalesce(w.rate, c.rate),
+    EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lease s
+      WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
+    )
+  INTO refusals, own_rate, has_trial
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = taker
+  WHERE c.consumer = name;
+
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+
+    SET max = least(max, slots, allowed);
+    SET batch = least(batch, allowed DIV greatest(max, 1));
+  END IF;
+
+  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
+    SET lease_id = unhex(replace(uuid(), '-', '')),
+      room = batch,
+      size = 0,
+      trial = FALSE;
+
+    -- Fill one lease from the lanes that have been due for longest.
+    WHILE room > 0 AND NOT is_last DO
+      SELECT l.lane, l.head, l.due_at, e.last_outcome <=> 'abandoned',
+        refusals IS NOT NULL AND e.state IN ('new', 'suspect')
+          AND json_contains(refusals, json_quote(concat(e.schema_version, ' ', e.event_type)))
+      INTO this, start, due_from, is_abandoned, is_refused
+      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+      WHERE l.consumer = name AND l.due_at BETWEEN due_from AND utc_timestamp(6)
+        AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
+        AND (others = '[]' OR json_contains(others, json_quote(concat(e.schema_version, ' ', e.event_type))) IS NOT TRUE)
+      ORDER BY l.due_at
+      LIMIT 1;
+
+      -- A trial needs a free slot, and the worker takes nothing else until it has one.
+      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
+
+      IF NOT is_last AND is_refused THEN
+        CALL `postbox`.queue_pass_over(name, this, start, NULL, others);
+
+        -- As in queue_lease_lane().
+        SET bytes = bytes + 32768;
+        SET is_last = bytes >= 16777216;
+      ELSEIF NOT is_last THEN
+        SET trial = is_abandoned AND size = 0;
+        CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+      END IF;
+    END WHILE;
+
+    IF size > 0 THEN
+      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
+      VALUES (
+        lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND
+      );
+
+      SET taken = taken + 1,
+        leased = leased + size,
+        has_trial = has_trial OR trial;
+    END IF;
+  END WHILE;
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_spend(name, leased, from_us, interval_us);
+  END IF;
+
+  -- A worker that ends when the queue is empty must not wait for its next heartbeat.
+  IF taken = 0 THEN
+    CALL `postbox`.queue_wake(name);
+  END IF;
+
+  -- Retention runs about once per 500 events or calls, and so needs no scheduler.
+  IF rand() * 500 < taken * batch + 1 THEN
+    CALL `postbox`.queue_expire(name);
+  END IF;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.is_drained;;
+CREATE PROCEDURE `postbox`.is_drained(name varchar(256) CHARACTER SET utf8mb4)
+READS SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT name;
+
+  CALL `postbox`.queue_begin();
+
+  SELECT c.is_paused
+    OR (c.paused_until > utc_timestamp(6)) IS TRUE
+    OR c.regroup_from IS NULL
+    -- No lane is due. The margin covers an event that a conflict has deferred.
+    AND NOT EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lane l
+      WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
+    )
+    -- No lease is about to release its lanes.
+    AND NOT EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lease s
+      WHERE s.consumer = who
+        AND (
+          s.state <> 'open'
+          OR s.outcome IS NOT NULL
+          OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
+        )
+    ) AS is_drained
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who;
+
+  COMMIT;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.fail_lease;;
+CREATE PROCEDURE `postbox`.fail_lease(
+  lease   varchar(37) CHARACTER SET utf8mb4,
+  kind    varbinary(10),
+  code    blob,
+  number  int,
+  reason  longtext CHARACTER SET utf8mb4,
+  seconds double
+)
+MODIFIES SQL DATA
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+  DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
+  DECLARE note text CHARACTER SET utf8mb4;
+  DECLARE is_dead boolean DEFAULT FALSE;
+  DECLARE delay double DEFAULT 0.02;
+  DECLARE total bigint;
+
+  -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
+  DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
+
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the kind is unknown';
+
+  ELSEIF kind = 'not_begun' THEN
+    BEGIN END;
+
+  ELSEIF kind = 'external' THEN
+    -- Nothing was rolled back, so no retry is free.
+    SET outcome = 'failed';
+
+  ELSEIF (kind = 'ended' OR code = 'PB014' OR number = 30014) AND NOT is_rolled_back THEN
+    SET outcome = 'ended';
+
+  ELSEIF is_rolled_back OR code = '40001' THEN
+    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
+    CALL `postbox`.queue_count_conflict(lease_id, total);
+    SET delay = IF(total < 50, delay, 0.1),
+      note = IF(total MOD 50 = 0, concat('the event has had ', total, ' conflicts'), NULL);
+
+  ELSEIF kind = 'stale' THEN
+    -- The handler may expect a version that never returns, so each attempt has only five free retries.
+    CALL `postbox`.queue_count_conflict(lease_id, total);
+    SET outcome = IF(total MOD 6 = 0, 'failed', 'deferred');
+
+  ELSEIF kind = 'later' THEN
+    SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
+    CALL `postbox`.queue_postpone(lease_id, code, delay);
+
+  ELSEIF kind = 'pause' THEN
+    SET delay = 0;
+    CALL `postbox`.queue_pause(lease_id, least(greatest(coalesce(seconds, 0), 0), 2592000), reason);
+    COMMIT;
+
+  ELSEIF kind = 'permanent' THEN
+    SET outcome = 'dead';
+
+  ELSEIF kind = 'unhandled' THEN
+    SET outcome = 'unhandled';
+    CALL `postbox`.queue_note_refusal(lease_id);
+
+  ELSE
+    SET outcome = 'failed';
+    CALL `postbox`.queue_timeout_hint(lease_id, note);
+  END IF;
+
+  -- After end_lease(), any worker's sweep may delete the lease.
+  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
+  CALL `postbox`.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
+
+  -- end_lease() may have waited for a commit that was still in flight, and has applied the events.
+  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
+
+  SELECT outcome, note, is_dead;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.set_consumer;;
+CREATE PROCEDURE `postbox`.set_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who blob DEFAULT name;
+  DECLARE types, patterns longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE missing longtext CHARACTER SET utf8mb4 DEFAULT given;  -- what the existing declarations cannot express
+  DECLARE is_known, has_file boolean;
+  DECLARE discarded bigint DEFAULT 0;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  CALL `postbox`.queue_check_options(given);
+  CALL `postbox`.queue_add_names(types, json_extract(given, '$.event_types'), NULL);
+  CALL `postbox`.queue_add_names(patterns, json_extract(given, '$.topics'), NULL);
+
+  IF json_length(given) = 0 OR json_length(given) <> (types <> '[]') + (patterns <> '[]') THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
+  END IF;
+
+  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
+  SELECT count(*) INTO is_known
+  FROM `postbox`.queue_receiver r
+  WHERE r.consumer = who
+  FOR UPDATE;
+
+  SELECT count(*) > 0 AND is_known INTO is_known
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND c.renamed_to IS NULL
+  FOR UPDATE;
+
+  IF NOT is_known THEN
+    SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
+      MESSAGE_TEXT =
+        'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
+  END IF;
+
+  IF patterns <> '[]' THEN
+    CALL `postbox`.queue_narrow(who, '$.topics', patterns, missing);
+
+    SELECT count(*) > 0 INTO has_file
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL AND d.lapsed_us IS NULL;
+
+    -- The routes of an earlier file would still bring events under these topics.
+    UPDATE `postbox`.queue_declaration d
+    SET d.options = json_remove(d.options, '$.routes')
+    WHERE d.consumer = who AND d.replaced_us IS NOT NULL AND has_file;
+  END IF;
+
+  IF types <> '[]' THEN
+    CALL `postbox`.queue_narrow(who, '$.event_types', types, missing);
+  END IF;
+
+  -- A declaration in SQL outlasts every later file, so none is added if the others already give these lists.
+  IF json_length(missing) > 0 THEN
+    INSERT INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+    VALUES (who, unhex(replace(uuid(), '-', '')), 'sql', missing, now_us, now_us, now_us);
+  END IF;
+
+  UPDATE `postbox`.queue_consumer c
+  SET c.revision = c.revision + 1, c.event_types = IF(types = '[]', c.event_types, types)
+  WHERE c.consumer = who;
+
+  IF types <> '[]' THEN
+    -- The kept events of new types stay.
+    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
+    SET e.state = 'discarded', e.error = 'its type was removed from the consumer', e.discarded_by = NULL
+    WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NOT NULL
+      AND NOT json_contains(types, json_quote(e.event_type));
+    SET discarded = row_count();
+
+    DELETE FROM `postbox`.queue_unhandled
+    WHERE consumer = who AND inherit_through IS NULL
+      AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4)))
+      AND NOT EXISTS (
+        SELECT 1
+        FROM `postbox`.queue e FORCE INDEX (queue_state)
+        WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = queue_unhandled.event_type);
+  END IF;
+
+  INSERT INTO `postbox`.queue_operation (at, verb, consumer, selection, events, who)
+  VALUES (utc_timestamp(6), 'set', who, given, discarded, user());
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_mistakes;;
+CREATE PROCEDURE `postbox`.queue_mistakes(
+  who        varbinary(255),
+  caller     binary(16),
+  is_first   boolean,
+  INOUT list longtext CHARACTER SET utf8mb4
+)
+READS SQL DATA
+checking: BEGIN
+  DECLARE name, older, new_name, quoted, arguments, own_database, message text CHARACTER SET utf8mb4;
+  DECLARE running_since datetime(6);
+  DECLARE subscribed, has_late, lacks_relay, has_other_sink, unused boolean DEFAULT FALSE;
+
+  SELECT max(w.started_at), max(c.is_subscribed), max(c.may_replace), max(c.renamed_to), max(n.late_at >= w.started_at)
+  INTO running_since, subscribed, older, new_name, has_late
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+  LEFT JOIN `postbox`.queue_counter n ON n.consumer = c.consumer
+  WHERE c.consumer = who;
+
+  CALL `postbox`.queue_quote(who, name);
+
+  IF has_late AND new_name IS NULL THEN
+    SET message = concat(
+      'consumer ', name, ' has late events, whose aggregates moved on while they had no handler; they are dead, and block ',
+      'nothing; hint: `postbox events list --consumer ', name, ' --state dead` shows them'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'late', 'subject', '', 'text', message));
+  END IF;
+
+  -- The relay and the other workers of a deploy start at about the same time as this worker.
+  IF running_since > utc_timestamp(6) - INTERVAL 4 SECOND THEN
+    LEAVE checking;
+  END IF;
+
+  IF CAST(new_name AS binary) = who THEN
+    SET message = concat(
+      'consumer ', name, ' was moved to another database, so this worker gets no events; hint: run the worker on that database'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'moved', 'subject', '', 'text', message));
+    LEAVE checking;
+  ELSEIF new_name IS NOT NULL THEN
+    CALL `postbox`.queue_quote(new_name, quoted);
+
+    SET message = concat(
+      'consumer ', name, ' was renamed to ', quoted, ', so this worker gets no events; hint: deploy the new name, or after a ',
+      'rollback run `postbox consumers rename ', quoted, ' ', name, '`'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'old_name', 'subject', new_name, 'text', message));
+    LEAVE checking;
+  END IF;
+
+  IF older IS NOT NULL THEN
+    CALL `postbox`.queue_quote(older, quoted);
+    CALL `postbox`.queue_rename_arguments(who, older, arguments);
+
+    SET own_database = IF(database() REGEXP '^[A-Za-z_][A-Za-z0-9_]*$', database(), concat('`', replace(database(), '`', '``'), '`'));
+    SET message = concat(
+      'consumer ', name, ' is new and waits, because it shares an event type with ', quoted, '; hint: if it has taken over ',
+      'handlers of ', quoted, ', run `postbox consumers rename ', arguments, '`, whose new names must be all that have ',
+      'handlers of ', quoted, ' now; if it is another consumer, run `postbox consumers add ', name, '`; a migration answers ',
+      'the same in every new database with `CALL ', own_database, '.declare_consumer(', quote(CONVERT(who USING utf8mb4)), ', ''{}'')`'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'waits', 'subject', arguments, 'text', message));
+  END IF;
+
+  IF subscribed AND NOT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND d.kind = 'file'
+  ) THEN
+    CALL `postbox`.queue_inspect_stream(NULL, has_other_sink, unused, unused, unused, unused);
+  END IF;
+
+  IF has_other_sink THEN
+    SET message = concat(
+      'consumer ', name, ' gets no events, because stream main delivers only to another sink; hint: add a table [receive.',
+      name, '] that reads the broker; or set sink = "queue" under [stream.main] in place of the other sink, and the relay ',
+      'also delivers the events that ', name, ' has missed'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'other_sink', 'subject', '', 'text', message, 'level', 'error'));
+    LEAVE checking;
+  END IF;
+
+  -- A configuration file names the source of a consumer that has not subscribed. A relay or a receiver that has the
+  -- consumer in its configuration renews a declaration.
+  IF subscribed AND NOT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who
+      AND d.kind IN ('file', 'option')
+      AND d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
+  ) THEN
+    CALL `postbox`.queue_lacks_relay(lacks_relay);
+  END IF;
+
+  IF lacks_relay THEN
+    SET message = concat(
+      'no relay runs, so consumer ', name, ' gets no new events; hint: start this program with `postbox run -- COMMAND`, ',
+      'or run `postbox relay` beside it'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'no_relay', 'subject', '', 'text', message));
+  END IF;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_may_replace;;
+CREATE PROCEDURE `postbox`.queue_may_replace(who varbinary(255), older varbinary(255), OUT is_possible boolean)
+READS SQL DATA
+deciding: BEGIN
+  DECLARE own, listed, type longtext CHARACTER SET utf8mb4;
+  DECLARE kept longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE is_beside, has_list, has_all, is_last boolean DEFAULT FALSE;
+  DECLARE place int DEFAULT 0;
+  DECLARE beside CURSOR FOR
+    SELECT json_extract(other.options, '$.event_types')
+    FROM `postbox`.queue_declaration mine
+    JOIN `postbox`.queue_declaration other ON json_value(other.options, '$.process') = json_value(mine.options, '$.process')
+    WHERE mine.consumer = who AND other.consumer = older;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_last = TRUE;
+
+  SELECT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
+    WHERE c.consumer = older AND c.renamed_to IS NULL AND (c.is_subscribed OR d.consumer IS NOT NULL)
+  ) INTO is_possible;
+
+  OPEN beside;
+  FETCH beside INTO listed;
+
+  WHILE NOT is_last DO
+    SET is_beside = TRUE,
+      has_list = has_list OR listed IS NOT NULL,
+      has_all = has_all OR listed <=> 'null';
+
+    CALL `postbox`.queue_add_names(kept, listed, NULL);
+    FETCH beside INTO listed;
+  END WHILE;
+  CLOSE beside;
+
+  IF NOT is_possible OR NOT is_beside THEN
+    LEAVE deciding;
+  END IF;
+
+  SET own = (SELECT c.event_types FROM `postbox`.queue_consumer c WHERE c.consumer = who),
+    is_possible = FALSE;
+
+  WHILE has_list AND NOT has_all AND NOT is_possible AND place < json_length(own) DO
+    SET type = json_unquote(json_extract(own, concat('$[', place, ']'))),
+      place = place + 1;
+
+    IF NOT json_contains(kept, json_quote(type)) THEN
+      CALL `postbox`.queue_wants(older, type, is_possible);
+    END IF;
+  END WHILE;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_find_older;;
+CREATE PROCEDURE `postbox`.queue_find_older(who varbinary(255), OUT older varbinary(255))
+READS SQL DATA
+finding: BEGIN
+  DECLARE own_first_us bigint;
+  DECLARE declared_at datetime(6);
+  DECLARE is_answered, is_asked, is_possible boolean;
+  DECLARE candidate varbinary(255);
+  DECLARE shared, most_shared int DEFAULT 0;
+  DECLARE candidates CURSOR FOR
+    SELECT c.consumer
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
+    WHERE c.consumer <> who AND c.may_replace IS NULL
+    GROUP BY c.consumer
+    HAVING (min(d.first_us) < own_first_us) IS NOT FALSE
+    ORDER BY min(d.first_us), c.consumer;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SELECT min(d.first_us), max(d.kind = 'sql') INTO own_first_us, is_answered
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who;
+
+  SET declared_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL own_first_us MICROSECOND;
+
+  -- Until its lease is closed, only that lease shows that an event was applied.
+  SELECT EXISTS (SELECT 1 FROM `postbox`.queue_consumer c WHERE c.consumer = who AND c.may_replace IS NOT NULL)
+    OR EXISTS (SELECT 1 FROM `postbox`.queue_counter n WHERE n.first_applied_at < declared_at)
+    OR EXISTS (SELECT 1 FROM `postbox`.queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at)
+  INTO is_asked;
+
+  IF is_answered OR NOT is_asked THEN
+    LEAVE finding;
+  END IF;
+
+  OPEN candidates;
+  LOOP
+    FETCH candidates INTO candidate;
+    CALL `postbox`.queue_may_replace(who, candidate, is_possible);
+
+    IF is_possible THEN
+      CALL `postbox`.queue_count_shared(who, candidate, shared);
+    END IF;
+
+    IF is_possible AND shared > most_shared THEN
+      SET older = candidate,
+        most_shared = shared;
+    END IF;
+  END LOOP;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_admit;;
+CREATE PROCEDURE `postbox`.queue_admit(who varbinary(255))
+MODIFIES SQL DATA
+admitting: BEGIN
+  DECLARE was_new, ordered, backfilling boolean;
+  DECLARE waited_for, older varbinary(255);
+  DECLARE next_lane binary(16);
+
+  -- A migration can hold the row's lock for long. The next call then tries again.
+  SELECT max(c.is_new), max(c.may_replace), max(c.is_ordered), max(c.is_backfilling), max(c.regroup_from)
+  INTO was_new, waited_for, ordered, backfilling, next_lane
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND (c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL)
+  FOR UPDATE SKIP LOCKED;
+
+  IF was_new IS NULL THEN
+    LEAVE admitting;
+  END IF;
+
+  -- A backfill relies on the lanes in which it has found the events.
+  IF next_lane IS NOT NULL AND NOT backfilling THEN
+    CALL `postbox`.queue_regroup(who, ordered, next_lane);
+  END IF;
+
+  IF was_new OR waited_for IS NOT NULL THEN
+    CALL `postbox`.queue_find_older(who, older);
+  END IF;
+
+  IF was_new AND older IS NULL THEN
+    CALL `postbox`.queue_begin_inheritance(who);
+  END IF;
+
+  UPDATE `postbox`.queue_consumer
+  SET is_new = was_new AND older IS NOT NULL,
+    may_replace = older,
+    regroup_from = next_lane,
+    revision = revision + (NOT older <=> waited_for)
+  WHERE consumer = who;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_apply;;
+CREATE PROCEDURE `postbox`.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE this binary(16);
+  DECLARE first_id, last_id bigint;
+  DECLARE was_refused, is_stale, has_aside, is_first boolean;
+
+  -- A new search for each lane would pass the index entries of all those that are already released.
+  DECLARE leased CURSOR FOR
+    SELECT l.lane, l.head, l.last
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  OPEN leased;
+  lanes: LOOP
+    FETCH leased INTO this, first_id, last_id;
+
+    IF this IS NULL THEN
+      LEAVE lanes;
+    END IF;
+
+    SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR),
+      EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = name),
+      NOT EXISTS (SELECT 1 FROM `postbox`.queue_counter n WHERE n.consumer = name AND n.first_applied_at IS NOT NULL)
+    INTO was_refused, is_stale, has_aside, is_first
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
+    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
+
+    -- A handler that calls accept() finds the receiver's row, and skips its event. accept() cannot be replaced while
+    -- consumers call it, but it counts its refusals.
+    IF was_refused THEN
+      UPDATE `postbox`.queue e FORCE INDEX (PRIMARY)
+      STRAIGHT_JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
+      SET i.duplicates = 0,
+        e.state = 'skipped',
+        e.error = concat(
+          'accept() refused the event while it was queued, so the handler may have skipped it; ',
+          'hint: remove that call from the handler, and retry the event; ',
+          'if only another process made the call, the event is applied: discard it'
+        )
+      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+        AND i.duplicates > 0;
+    END IF;
+
+    -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
+    IF is_stale THEN
+      INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
+      SELECT e.event_id, name, utc_timestamp(), e.digest
+      FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
+      ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
+    END IF;
+
+    IF is_first THEN
+      INSERT INTO `postbox`.queue_counter (consumer, first_applied_at)
+      VALUES (name, ended)
+      ON DUPLICATE KEY UPDATE first_applied_at = ended;
+    END IF;
+
+    INSERT INTO `postbox`.queue_applied (consumer, applied_at, event_id)
+    SELECT name, ended, e.event_id
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
+
+    -- concat() keeps the planner from using the index queue_state.
+    DELETE FROM `postbox`.queue
+    WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
+
+    IF has_aside THEN
+      CALL `postbox`.queue_mark_overtaken(name, this, last_id);
+    END IF;
+
+    CALL `postbox`.queue_advance(name, this);
+  END LOOP;
+  CLOSE leased;
+
+  DELETE FROM `postbox`.queue_lease
+  WHERE id = lease_id;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_close;;
+CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE this binary(16);
+  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
+  DECLARE trial, blocks boolean;
+  DECLARE dead varbinary(9);
+  DECLARE due, taken, pause_end datetime(6);
+  DECLARE reason, listed, others mediumtext CHARACTER SET utf8mb4;
+
+  -- A new search for each lane would pass the index entries of all those that are already released.
+  DECLARE leased CURSOR FOR
+    SELECT l.lane, l.head, l.last
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
+    WHERE l.lease = lease_id;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  CALL `postbox`.queue_policy(lease_id, tries, backoff, backoff_max, blocks);
+
+  SELECT IF(blocks, 'dead', 'skipped'), c.event_types, c.paused_until INTO dead, listed, pause_end
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  SELECT s.events, s.is_trial, s.retry_at, s.taken_at, s.error INTO size, trial, due, taken, reason
+  FROM `postbox`.queue_lease s
+  WHERE s.id = lease_id;
+
+  OPEN leased;
+  lanes: LOOP
+    FETCH leased INTO this, first_id, last_id;
+
+    IF this IS NULL THEN
+      LEAVE lanes;
+
+    ELSEIF verdict = 'released' THEN
+      CALL `postbox`.queue_advance(name, this);
+
+      -- The leases that a pause has cut off stay ahead of the event that has paused the consumer.
+      IF pause_end > taken THEN
+        UPDATE `postbox`.queue_lane FORCE INDEX (PRIMARY)
+        SET due_at = taken
+        WHERE consumer = name AND lane = this AND due_at <= utc_timestamp(6);
+      END IF;
+      ITERATE lanes;
+
+    ELSEIF verdict = 'deferred' THEN
+      -- The rest of the lane waits behind its first event, which may have a later time from queue_postpone().
+      UPDATE `postbox`.queue
+      SET retry_at = IF(size > 1 AND retry_at > due, retry_at, due),
+        error = coalesce(reason, 'the handler deferred the event'),
+        last_outcome = NULL
+      WHERE consumer = name AND lane = this AND id = first_id;
+
+      -- A batch splits, or one event could defer all of them for ever.
+      IF size > 1 THEN
+        UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
+        SET state = 'suspect'
+        WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state = 'new';
+      END IF;
+
+    ELSEIF verdict = 'ended' THEN
+      -- Any event of the lease may have left writes, so none of them runs again without an operator.
+      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
+      SET state = dead,
+        attempts = attempts + 1,
+        last_outcome = NULL,
+        error = concat(
+          'the handler ended its own transaction, so some of its writes may have stayed: ',
+          coalesce(reason, 'the worker stopped before the handler returned'),
+          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event'
+        )
+      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
+
+    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN
+      -- It is unknown which event caused the failure, so no attempt is used. Each event runs alone next time.
+      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
+      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
+      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
+
+    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
+      CALL `postbox`.queue_advance(name, this);
+      CALL `postbox`.queue_pass_over(name, this, first_id, coalesce(reason, 'no handler'), others);
+      ITERATE lanes;
+
+    ELSE
+      -- The event failed alone, and uses an attempt. MySQL assigns from left to right, so `attempts` must come last.
+      SET reason = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed');
+
+      UPDATE `postbox`.queue
+      SET error = reason,
+        history = right(concat(coalesce(history, ''), '\n', json_object(
+          'at', timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6)),
+          'attempts', attempts + 1,
+          'state', IF(verdict <> 'dead' AND attempts + 1 < tries, 'retry', 'dead'),
+          'error', left(substring_index(reason, '\n', 1), 300))), 8000),
+        retry_at = utc_timestamp(6)
+          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
+        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
+        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
+        attempts = attempts + 1
+      WHERE consumer = name AND lane = this AND id = first_id;
+
+      CALL `postbox`.queue_count(name, 1, 0);
+    END IF;
+
+    CALL `postbox`.queue_advance(name, this);
+  END LOOP;
+  CLOSE leased;
+
+  IF verdict = 'ended' THEN
+    CALL `postbox`.queue_count(name, 1, 0);
+  END IF;
+
+  DELETE FROM `postbox`.queue_lease
+  WHERE id = lease_id;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.dispatch_leases;;
+CREATE PROCEDURE `postbox`.dispatch_leases(
+  consumer    varchar(256) CHARACTER SET utf8mb4,
+  worker      varchar(37) CHARACTER SET utf8mb4,
+  name        text CHARACTER SET utf8mb4,
+  concurrency int,
+  held        mediumtext CHARACTER SET utf8mb4,
+  max         int,
+  batch       int,
+  report      mediumtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT consumer;
+  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
+  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
+  DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE types, late, notices, reason, obstacle longtext CHARACTER SET utf8mb4;
+  DECLARE term_ms bigint;
+  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, must_wait, waits, drained boolean DEFAULT FALSE;
+
+  IF (
+    max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
+    AND json_valid(held) AND json_valid(report)
+  ) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held and report JSON objects';
+  END IF;
+
+  CALL `postbox`.queue_begin();
+  BEGIN
+    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+
+    CALL `postbox`.queue_lock(who);
+    CALL `postbox`.queue_finish(caller, json_extract(report, '$.done'));
+
+    SELECT c.lease_ms, c.is_paused OR (c.paused_until > utc_timestamp(6)) IS TRUE,
+      IF(c.paused_until > utc_timestamp(6), c.pause_reason, NULL),
+      c.may_replace IS NOT NULL,
+      c.refuses_commit OR json_contains(report, '{"strict": true}'),
+      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
+      w.id IS NULL OR w.revision <> c.revision,
+      to_seconds(w.seen_at) DIV 5 < to_seconds(utc_timestamp(6)) DIV 5
+    INTO term_ms, paused, reason, waits, refuses, is_fresh, revised, is_time
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+    WHERE c.consumer = who;
+
+    -- A worker that ends when the queue is empty would never have run for five minutes.
+    IF is_fresh IS NULL AND NOT json_contains(report, '{"until_empty": true}') THEN
+      CALL `postbox`.queue_skip_downtime(who);
+    END IF;
+
+    -- A busy worker calls many times a second. About one call per second stores a heartbeat and compares `held`.
+    IF max > 0 AND is_fresh THEN
+      CALL `postbox`.queue_sweep(who, NULL, '{}');
+    ELSE
+      CALL `postbox`.queue_heartbeat(who, caller, name, concurrency, held);
+      CALL `postbox`.queue_sweep(who, caller, held);
+    END IF;
+
+    IF NOT paused THEN
+      CALL `postbox`.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
+    END IF;
+
+    -- A change to the declarations can make events return in this call, and its reply must say so.
+    SET must_warn = revised OR reason IS NOT NULL OR is_time AND NOT is_fresh,
+      may_end = json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0;
+
+    IF must_warn OR may_end THEN
+      CALL `postbox`.queue_prepare_worker(who, caller, types, late);
+    END IF;
+
+    COMMIT;
+
+    CALL `postbox`.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
+    CALL `postbox`.queue_find_lost(json_extract(report, '$.without_transaction'), FALSE, lost);
+
+    -- The queue is read after the outbox, so that no event can pass between the two.
+    IF may_end THEN
+      CALL `postbox`.queue_begin();
+      CALL `postbox`.queue_await_events(who, caller, must_wait, obstacle);
+      COMMIT;
+    END IF;
+
+    -- The reply has its own transaction, because a slow client must not hold the lock.
+    CALL `postbox`.queue_begin();
+
+    IF must_warn THEN
+      CALL `postbox`.queue_warnings(who, types, late, notices);
+      CALL `postbox`.queue_mistakes(who, caller, is_fresh IS NULL, notices);
+    END IF;
+
+    -- What has arrived is applied first, unless the obstacle keeps the workers from it.
+    IF may_end AND NOT must_wait THEN
+      SELECT paused
+        OR waits AND obstacle IS NOT NULL
+        OR late = '[]'
+        AND (
+          SELECT l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
+          FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+          WHERE l.consumer = who AND l.due_at IS NOT NULL
+          ORDER BY l.due_at
+          LIMIT 1
+        ) IS NOT TRUE
+        AND NOT EXISTS (
+          SELECT 1
+          FROM `postbox`.queue_lease s
+          WHERE s.consumer = who
+            AND (
+              s.state <> 'open'
+              OR s.outcome IS NOT NULL
+              OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
+            )
+        )
+      INTO drained;
+    END IF;
+
+    -- The stored heartbeat can be 900 ms older than this call.
+    SET summary = concat(
+      '{"lost": ', lost,
+      ', "is_drained": ', IF(drained, 'true', 'false'),
+      ', "lease_ms": ', greatest(term_ms, 3000) - 900,
+      coalesce(concat(', "paused": ', json_quote(reason)), ''),
+      coalesce(concat(', "obstacle": ', IF(drained, json_quote(obstacle), NULL)), ''),
+      coalesce(concat(', "warnings": ', notices), ''), '}'
+    );
+
+    SELECT IF(p.n = 1, NULL, `postbox`.queue_uuid(s.id)) AS lease,
+      IF(p.n = 1, NULL, `postbox`.queue_uuid(e.event_id)) AS event_id,
+      e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
+      e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
+      refuses AS refuses_commit,
+      IF(p.n = 1, summary, concat(
+        '{"published_at": "', date_format(coalesce(e.published_at, e.received_at), '%Y-%m-%dT%H:%i:%s.%fZ'),
+        '", "is_backfill": ', IF(e.is_backfill, 'true', 'false'),
+        ', "is_repeat": ', IF(e.is_repeat, 'true', 'false'), '}'
+      )) AS status
+    FROM JSON_TABLE(
+      concat('[["", 0]', picked, ']'),
+      '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')
+    ) p
+    LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
+    LEFT JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
+    LEFT JOIN `postbox`.queue_lease s ON s.id = l.lease AND s.worker = caller
+    WHERE p.n = 1 OR s.id IS NOT NULL
+    ORDER BY p.n;
+
+    COMMIT;
+  END;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_wake;;
+CREATE PROCEDURE `postbox`.queue_wake(who varbinary(255))
+MODIFIES SQL DATA
+waking: BEGIN
+  DECLARE rests_at datetime(6);
+  DECLARE this binary(16);
+  DECLARE type longtext CHARACTER SET utf8mb4;
+  DECLARE version int;
+  DECLARE rests boolean;
+
+  LOOP
+    CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
+
+    IF rests_at IS NULL THEN
+      LEAVE waking;
+    END IF;
+
+    CALL `postbox`.queue_may_rest(who, type, version, this, rests);
+
+    IF NOT rests THEN
+      UPDATE `postbox`.queue_lane FORCE INDEX (queue_lane_due)
+      SET due_at = utc_timestamp(6)
+      WHERE consumer = who AND due_at = rests_at
+      ORDER BY lane
+      LIMIT 1000;
+    END IF;
+  END LOOP;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_lease_run;;
+CREATE PROCEDURE `postbox`.queue_lease_run(
+  name         varbinary(255),
+  this         binary(16),
+  start        bigint,
+  lease_id     binary(16),
+  INOUT room   int,
+  INOUT size   int,
+  INOUT bytes  bigint,
+  INOUT picked longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+leasing: BEGIN
+  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE own_rate varbinary(16);
+  DECLARE size_before int DEFAULT size;
+  DECLARE allowed int;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
+
+  CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
+
+  IF late IS NULL THEN
+    SET room = 0;
+    LEAVE leasing;
+  END IF;
+
+  SELECT c.rate INTO own_rate
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+    SET room = least(room, allowed);
+  END IF;
+
+  CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_spend(name, size - size_before, from_us, interval_us);
+  END IF;
+
+  -- take() would choose this lane again.
+  IF others <> '[]' THEN
+    CALL `postbox`.queue_advance(name, this);
+    SET room = 0;
+  END IF;
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_mark_overtaken;;
+CREATE PROCEDURE `postbox`.queue_mark_overtaken(who varbinary(255), this binary(16), applied bigint)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE marked bigint;
+  DECLARE has_inherited boolean;
+
+  -- The lane's events that the consumer has yet to inherit are overtaken too.
+  CALL `postbox`.queue_inherit_lane(who, this, applied, has_inherited);
+
+  SET marked = (
+    SELECT e.id
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    WHERE e.consumer = who AND e.lane = this AND e.id < applied AND e.state = 'aside' AND e.last_outcome = 'overtaken'
+      AND NOT has_inherited
+    ORDER BY e.id DESC
+    LIMIT 1
+  );
+
+  UPDATE `postbox`.queue e FORCE INDEX (PRIMARY)
+  SET e.last_outcome = 'overtaken'
+  WHERE e.consumer = who AND e.lane = this AND e.id > coalesce(marked, 0) AND e.id < applied AND e.state = 'aside';
+END;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_warnings;;
+CREATE PROCEDURE `postbox`.queue_warnings(
+  who      varbinary(255),
+  types    longtext CHARACTER SET utf8mb4,
+  late     longtext CHARACTER SET utf8mb4,
+  OUT list longtext CHARACTER SET utf8mb4
+)
+READS SQL DATA
+BEGIN
+  DECLARE name, type, quoted, code, message text CHARACTER SET utf8mb4;
+  DECLARE exact varbinary(1020);
+  DECLARE has_aside, is_wanted, is_coming, is_refused boolean;
+  DECLARE size, place, version int DEFAULT 0;
+  DECLARE leases, worker text CHARACTER SET utf8mb4;
+  DECLARE rests_at datetime(6);
+  DECLARE this binary(16);
+  DECLARE unhandled CURSOR FOR
+    SELECT u.event_type, u.aside_at IS NOT NULL
+    FROM `postbox`.queue_unhandled u
+    WHERE u.consumer = who AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
+    ORDER BY u.event_type
+    LIMIT 100;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET type = NULL;
+
+  SET list = '[]';
+  CALL `postbox`.queue_quote(who, name);
+
+  CALL `postbox`.queue_frozen(who, 15, leases, worker);
+
+  IF worker IS NOT NULL THEN
+    CALL `postbox`.queue_quote(worker, quoted);
+
+    SET message = concat(
+      'worker ', quoted, ' of consumer ', name, ' is silent, and this login cannot end its transactions, so their events ',
+      'wait; hint: stop that worker, or end its sessions in the database'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'frozen', 'subject', worker, 'text', message));
+  END IF;
+
+  SELECT max(concat(
+    'a handler has paused consumer ', name, ' until ', date_format(c.paused_until, '%Y-%m-%dT%H:%i:%sZ'), ': ',
+    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' '), '; hint: to go on earlier, run `postbox resume ', name, '`'
+  ))
+  INTO message
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND c.paused_until > utc_timestamp(6);
+
+  IF message IS NOT NULL THEN
+    SET list = json_merge_preserve(list, json_object('code', 'paused', 'subject', '', 'text', message));
+  END IF;
+
+  REPEAT
+    CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
+
+    SELECT count(*) > 0 INTO is_refused
+    FROM `postbox`.queue_worker w
+    WHERE w.consumer = who AND json_contains(coalesce(w.refused, '[]'), json_quote(concat(version, ' ', type)));
+
+    IF is_refused AND json_contains(types, json_quote(type)) THEN
+      CALL `postbox`.queue_quote(type, quoted);
+
+      SET message = concat(
+        'no running worker of consumer ', name, ' has a handler for version ', version, ' of the type ', quoted,
+        ', so those events wait; hint: start a worker that has the handler'
+      );
+      SET list = json_merge_preserve(
+        list, json_object('code', 'version', 'subject', concat(version, ' ', type), 'text', message)
+      );
+    END IF;
+  UNTIL rests_at IS NULL END REPEAT;
+
+  -- No index has the types, so this counts the events of all.
+  SELECT count(*) INTO size
+  FROM (
+    SELECT 1
+    FROM `postbox`.queue e FORCE INDEX (queue_state)
+    WHERE e.consumer = who AND e.state = 'aside'
+    LIMIT 1000
+  ) counted;
+
+  OPEN unhandled;
+  listing: LOOP
+    FETCH unhandled INTO type, has_aside;
+
+    IF type IS NULL THEN
+      LEAVE listing;
+    END IF;
+
+    CALL `postbox`.queue_quote(type, quoted);
+    CALL `postbox`.queue_wants(who, type, is_wanted);
+
+    -- A worker that is just starting with the handler has not taken the events back yet.
+    SELECT count(*) > 0 INTO is_coming
+    FROM `postbox`.queue_declaration d
+    LEFT JOIN `postbox`.queue_worker w ON w.consumer = d.consumer AND w.id = d.declarer
+    WHERE d.consumer = who AND d.kind = 'worker'
+      AND json_contains(d.options, json_quote(type), '$.event_types')
+      AND (
+        w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
+        OR d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
+      );
+
+    IF NOT is_wanted OR is_coming OR late IS NULL OR json_contains(late, json_quote(type)) THEN
+      SET code = NULL;
+    ELSEIF NOT has_aside THEN
+      SET code = 'unhandled';
+      SET message = concat(
+        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events wait, and step ',
+        'aside after five minutes; hint: start a worker that has the handler'
+      );
+    ELSE
+      SET code = IF(size > 0, 'aside', NULL);
+      SET message = concat(
+        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events have stepped ',
+        'aside (at least ', size, ', with those of other types); hint: they return when a worker with the handler starts; ',
+        'if the handler is gone for good, run `postbox consumers remove ', name, ' --type ', quoted, '`'
+      );
+    END IF;
+
+    IF code IS NOT NULL THEN
+      SET list = json_merge_preserve(list, json_object('code', code, 'subject', type, 'text', message));
+    END IF;
+  END LOOP;
+  CLOSE unhandled;
+
+  -- A rename marks the events that it has moved as ignored by the old name.
+  SELECT IF(c.renamed_to IS NULL, coalesce(types, c.event_types), NULL) INTO types
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who;
+
+  WHILE place < json_length(types) DO
+    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
+      place = place + 1;
+    SET exact = left(type, 255);
+
+    -- By default, the outbox keeps an event for seven days.
+    SELECT count(*) INTO size
+    FROM (
+      SELECT 1
+      FROM `postbox`.queue_ignored i FORCE INDEX (queue_ignored_type)
+      WHERE i.consumer = who AND i.event_type = exact AND i.ignored_at > utc_timestamp(6) - INTERVAL 7 DAY
+      LIMIT 1000
+    ) counted;
+
+    IF size > 0 THEN
+      CALL `postbox`.queue_quote(type, quoted);
+
+      SET message = concat(
+        'consumer ', name, ' has ignored events of the type ', quoted, ' before that type was declared (at least ', size,
+        '); hint: to deliver them, run `postbox consumers backfill ', name, ' --ignored`; if another service has ',
+        'published them, see `postbox check`'
+      );
+      SET list = json_merge_preserve(list, json_object('code', 'ignored', 'subject', type, 'text', message));
+    END IF;
+  END WHILE;
+END;;
+
+DROP PROCEDURE IF EXISTS `postbox`.queue_note_failure;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_park;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_probe;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_review_outages;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_inherit;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_covers;;
+DROP PROCEDURE IF EXISTS `postbox`.queue_wants_each;;
+
+DELIMITER ;
+
+-- The lanes that were parked in an outage are due.
+DELETE FROM `postbox`.queue_outage;
+
+UPDATE `postbox`.queue_consumer c
+STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (queue_lane_due) ON l.consumer = c.consumer
+SET l.due_at = utc_timestamp(6)
+WHERE l.due_at BETWEEN '7999-01-01' AND '8999-01-01';
+
+-- With this time, the consumers that exist are older than the first applied event, and so none of them has to answer.
+INSERT INTO `postbox`.queue_counter (consumer, first_applied_at)
+SELECT c.consumer, utc_timestamp(6)
+FROM `postbox`.queue_consumer c
+WHERE EXISTS (
+  SELECT 1
+  FROM `postbox`.inbox i
+  STRAIGHT_JOIN `postbox`.queue_consumer known ON known.consumer = i.consumer
+  LEFT JOIN `postbox`.queue e FORCE INDEX (queue_event_id) ON e.event_id = i.event_id AND e.consumer = i.consumer
+  WHERE e.id IS NULL)
+ON DUPLICATE KEY UPDATE first_applied_at = utc_timestamp(6);
+
+-- Nothing has recorded which consumer has got which type, so each has got all that are known.
+SET group_concat_max_len = 16777215;
+
+UPDATE `postbox`.queue_type
+SET consumers = (SELECT concat(char(10), group_concat(c.consumer, char(10) SEPARATOR '')) FROM `postbox`.queue_consumer c);
+
+-- This comes last, because waiting workers start as soon as it exists.
+DELIMITER ;;
+
+CREATE PROCEDURE `postbox`.join_queue(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  CALL `postbox`.queue_check_options(given);
+  CALL `postbox`.declare_worker(name, json_insert(given, '$.order', 'arrival'));
+END;;
+
+DELIMITER ;
+
+CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
+  compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
+INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
+  VALUES ('queue', 9, 'e19b47fe3e13c9e2', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

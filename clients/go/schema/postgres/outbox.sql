@@ -3,7 +3,7 @@
 DO $postbox$ BEGIN -- saves the settings that this script changes
 PERFORM set_config('postbox.saved_' || name, current_setting(name), true) FROM unnest('{lock_timeout,client_min_messages,standard_conforming_strings}'::text[]) name;
 END $postbox$;
--- postbox, schema "postbox": outbox, version 9. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": outbox, version 10. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -1565,6 +1565,189 @@ END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 9, 'e576e77faab3397d', 4);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 10) THEN
+IF false THEN
+-- The step has run, and only its record is missing.
+ELSE
+EXECUTE $step$
+-- compatible-from: 4
+-- A handler that `postbox consumers rebuild` runs again stores no event, and draws no sequence number.
+
+CREATE OR REPLACE FUNCTION "postbox".next_seq(aggregate_type text, aggregate_id text)
+RETURNS bigint
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  seq bigint;
+BEGIN
+  -- publish() stores nothing in this transaction, so a drawn number would leave a gap.
+  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+    RETURN 1 + coalesce((
+      SELECT greatest(s.drawn, s.published)
+      FROM "postbox".sequence s
+      WHERE s.aggregate_type = next_seq.aggregate_type AND s.aggregate_id = next_seq.aggregate_id), 0);
+  END IF;
+
+  IF octet_length(aggregate_type || aggregate_id) > 2600 THEN
+    PERFORM "postbox".check_sequence_key(aggregate_type, aggregate_id);
+  END IF;
+
+  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, drawn)
+  VALUES (aggregate_type, aggregate_id, 1)
+  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE
+  SET drawn = greatest(s.drawn, s.published) + 1
+  RETURNING drawn INTO seq;
+
+  RETURN seq;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".publish(
+  aggregate_type text,
+  aggregate_id   text,
+  event_type     text,
+  payload        json        DEFAULT NULL,
+  payload_binary bytea       DEFAULT NULL,
+  headers        jsonb       DEFAULT '{}',
+  event_id       uuid        DEFAULT NULL,
+  aggregate_seq  bigint      DEFAULT NULL,
+  schema_version integer     DEFAULT 1,
+  content_type   text        DEFAULT NULL,
+  destination    text        DEFAULT NULL,
+  available_at   timestamptz DEFAULT NULL,
+  ordered        boolean     DEFAULT false
+)
+RETURNS uuid
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  size integer := coalesce(octet_length(payload::text), octet_length(payload_binary), 0);
+BEGIN
+  IF coalesce(aggregate_type, '') = '' OR aggregate_id IS NULL OR coalesce(event_type, '') = '' OR destination = '' THEN
+    RAISE EXCEPTION 'an event needs an aggregate type, an aggregate id and an event type; a destination is given or left out, not empty'
+      USING ERRCODE = 'PB004';
+  ELSIF payload IS NOT NULL AND payload_binary IS NOT NULL THEN
+    RAISE EXCEPTION 'an event has one payload: give payload or payload_binary, not both'
+      USING ERRCODE = 'PB002';
+  ELSIF size > "postbox".payload_max() THEN
+    RAISE EXCEPTION 'the payload has % bytes, at most % are taken', size, "postbox".payload_max()
+      USING ERRCODE = 'PB001',
+      HINT = 'Keep large content elsewhere and publish a reference to it, or replace the function payload_max() if your broker takes more.';
+  ELSIF NOT "postbox".headers_valid(coalesce(headers, '{}')) OR content_type ~ '[[:cntrl:]]' THEN
+    RAISE EXCEPTION 'headers must be a JSON object of strings, names of ASCII letters, digits and -_. and the like, values without line breaks; so must the content type'
+      USING ERRCODE = 'PB003',
+      HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
+  END IF;
+
+  -- A rebuild repeats only its handlers' own writes. The queue sets this for the transaction of such a handler.
+  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+    RETURN coalesce(event_id, "postbox".uuid7());
+  END IF;
+
+  -- The lock must be held before the INSERT allocates an id. Its first key is "post" in ASCII, which separates it from
+  -- the application's own advisory locks.
+  IF ordered THEN
+    PERFORM pg_advisory_xact_lock(1886352244, hashtext(aggregate_type || '/' || aggregate_id));
+  END IF;
+
+  IF aggregate_seq IS NOT NULL THEN
+    PERFORM "postbox".use_seq(aggregate_type, aggregate_id, aggregate_seq);
+  END IF;
+
+  event_id := coalesce(event_id, "postbox".uuid7());
+
+  INSERT INTO "postbox".outbox (
+    event_id, aggregate_type, aggregate_id, aggregate_seq, event_type,
+    schema_version, payload, payload_binary,
+    content_type,
+    headers, destination, available_at)
+  VALUES (
+    event_id, aggregate_type, aggregate_id, aggregate_seq, event_type,
+    coalesce(schema_version, 1), payload, payload_binary,
+    coalesce(content_type,
+      CASE WHEN payload_binary IS NULL THEN 'application/json' ELSE 'application/octet-stream' END),
+    coalesce(headers, '{}'), destination, available_at);
+
+  RETURN event_id;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".guard()
+RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+AS $body$
+DECLARE
+  at_ms      bigint := date_part('epoch', clock_timestamp()) * 1000;
+  -- The view pg_sequences uses this function too. A SELECT from the sequence would cost twice as much.
+  skip_until bigint := pg_sequence_last_value($name$"postbox".wake$name$::regclass);
+  ignored    text;
+BEGIN
+  IF NEW.txid <> pg_current_xact_id() OR NEW.bin < TG_ARGV[0]::integer OR NEW.id < 1
+    OR NOT isfinite(NEW.created_at)
+    OR jsonb_typeof(NEW.headers) <> 'object'
+    OR NEW.aggregate_type = '' OR NEW.event_type = '' OR NEW.destination = ''
+    OR NEW.payload IS NOT NULL AND NEW.payload_binary IS NOT NULL
+  THEN
+    PERFORM "postbox".require_valid(NEW, TG_TABLE_SCHEMA, TG_TABLE_NAME);
+
+    -- postbox itself puts archived events (txid 0) and held events into the partition outbox_kept (bin -1).
+    IF NEW.bin = -1 AND (NEW.txid = '0' OR EXISTS (
+      SELECT
+      FROM "postbox".held
+      WHERE stream = ANY (ARRAY(SELECT stream FROM "postbox".lease)) AND id = NEW.id))
+    THEN
+      RETURN NULL;
+    END IF;
+
+    RAISE check_violation USING
+      MESSAGE = format('an outbox row with txid %s, id %s and bin %s would never be published',
+        NEW.txid, NEW.id, NEW.bin),
+      HINT = 'Leave the columns txid, id and bin out of the INSERT. If their defaults were changed, run postbox repair. '
+        'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
+  END IF;
+
+  -- As in publish(), for a plain INSERT.
+  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+    DELETE FROM "postbox".outbox o
+    WHERE o.id = NEW.id AND o.bin = NEW.bin;
+    RETURN NULL;
+  END IF;
+
+  IF at_ms < skip_until THEN
+    RETURN NULL;
+  END IF;
+
+  -- A notification is only a hint, so it is omitted wherever it could fail the writer's transaction:
+  --   - NOTIFY rules out PREPARE TRANSACTION. A server that allows prepared transactions therefore notifies only with
+  --     `postbox.wake = on`, which you can set with ALTER ROLE or ALTER DATABASE.
+  --   - A full notification queue fails the commit, so notifications stop when the queue is half full.
+  IF coalesce(
+      nullif(current_setting('postbox.wake', true), '') = 'on',
+      current_setting('max_prepared_transactions') = '0')
+    AND pg_notification_queue_usage() < 0.5
+  THEN
+    -- Transactions that notify commit one at a time, which is slow with a distant standby. So a writer skips while another
+    -- has yet to commit its notification. With a lock for each second, a long transaction silences only those that began with it.
+    IF has_function_privilege('pg_try_advisory_xact_lock(bigint)'::regprocedure, 'EXECUTE') THEN
+      IF NOT pg_try_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA, date_part('epoch', now())::bigint)) THEN
+        RETURN NULL;
+      END IF;
+    END IF;
+
+    -- A lone event lets the next writer notify too, so the relay need not look again. After two events within 20 ms, all
+    -- writers skip for 20 ms. An assignment costs less than PERFORM.
+    ignored := setval($name$"postbox".wake$name$, CASE WHEN at_ms < skip_until + 20 THEN at_ms + 20 ELSE at_ms - 1 END)::text
+      || pg_notify(TG_TABLE_SCHEMA, '')::text;
+  END IF;
+
+  RETURN NULL;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '9faea47fa809c90d', 4);
 END IF;
 END $postbox$;
 SET LOCAL standard_conforming_strings = on;

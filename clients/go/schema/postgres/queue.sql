@@ -769,7 +769,7 @@ END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 3, '46687723dce7b910', 1);
 END IF;
 END $postbox$;
--- postbox, schema "postbox": queue, version 10. One transaction, safe to run again. Run as the role that will own the schema:
+-- postbox, schema "postbox": queue, version 11. One transaction, safe to run again. Run as the role that will own the schema:
 --   psql -v ON_ERROR_STOP=1 -f FILE
 SET LOCAL standard_conforming_strings = on;
 SET LOCAL client_min_messages = warning;
@@ -6329,34 +6329,6 @@ COMMENT ON TABLE "postbox".queue_type IS
 COMMENT ON TABLE "postbox".queue_future IS
   'postbox: the last hour''s events of new types, for consumers that do not exist yet.';
 
-CREATE OR REPLACE FUNCTION "postbox".subscribe(consumer text)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_column
-BEGIN
-  -- `main` is the name of the stream, and commands take either kind of name.
-  IF subscribe.consumer IS NULL
-    OR subscribe.consumer ~ '^$|^\s|\s$|[[:cntrl:]]'
-    OR subscribe.consumer = 'main'
-    OR octet_length(subscribe.consumer) > 100
-  THEN
-    RAISE EXCEPTION 'consumer is %, but must be a name of 1 to 100 bytes other than main',
-      quote_nullable(left(subscribe.consumer, 200))
-      USING ERRCODE = 'PB012', HINT = 'Use the name that the worker uses, without spaces around it.';
-  END IF;
-
-  INSERT INTO "postbox".queue_receiver (consumer)
-  VALUES (subscribe.consumer)
-  ON CONFLICT DO NOTHING;
-
-  INSERT INTO "postbox".queue_consumer AS c
-    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
-  VALUES (subscribe.consumer, 300, 1000, 300000, 5000, true, 'whole', true, true)
-  ON CONFLICT (consumer) DO UPDATE
-  SET is_subscribed = true
-  WHERE c.is_subscribed IS NOT TRUE;
-END $body$;
 CREATE OR REPLACE PROCEDURE "postbox".dispatch(
   consumer     text,
   worker       text,
@@ -6478,128 +6450,6 @@ EXCEPTION
   WHEN insufficient_privilege OR undefined_table OR undefined_column THEN
     RETURN;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_check_option(key text, value jsonb)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  -- The ranges are those of the configuration file.
-  lowest   bigint := CASE key WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
-  highest  bigint := CASE key
-    WHEN 'attempts_max' THEN 1000000
-    WHEN 'backoff_ms' THEN 86400000
-    WHEN 'backoff_max_ms' THEN 2592000000
-    WHEN 'lease_ms' THEN 3600000
-    WHEN 'timeout_ms' THEN 2000000000
-  END;
-  expected text;
-  is_valid boolean := false;
-  pattern  text;
-BEGIN
-  IF highest IS NOT NULL THEN
-    expected := format('a whole number from %s to %s', lowest, highest);
-    is_valid := substring(value::text FROM '^[0-9]{1,10}$')::bigint BETWEEN lowest AND highest;
-  ELSIF key = 'dead_blocks' THEN
-    expected := 'true or false';
-    is_valid := jsonb_typeof(value) = 'boolean';
-  ELSIF key = 'rate' THEN
-    expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
-    is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
-  ELSIF key IN ('worker', 'process') THEN
-    expected := 'a UUID';
-    is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
-  ELSIF key IN ('event_types', 'topics') THEN
-    expected := 'null, or an array of 1 to 1000 full names of up to 255 characters';
-    is_valid := jsonb_typeof(value) = 'null';
-
-    -- A pattern would match no event type, and so drop the events that it was meant for.
-    IF jsonb_typeof(value) = 'array' THEN
-      SELECT count(*) <= 1000 AND bool_and(
-        jsonb_typeof(item) = 'string'
-        AND length(name) BETWEEN 1 AND 255
-        AND name !~ '^[[:space:]]|[[:space:]]$'
-        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$')),
-        min(name) FILTER (WHERE key <> 'topics' AND name ~ '[*]|[#]$|(^|[.])>$')
-      INTO is_valid, pattern
-      FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
-    END IF;
-  ELSE
-    RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
-      USING ERRCODE = 'PB012',
-      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks or rate.';
-  END IF;
-
-  IF pattern IS NOT NULL THEN
-    RAISE EXCEPTION 'event_types must be full names, but % is a pattern', quote_literal(left(pattern, 200))
-      USING ERRCODE = 'PB012', HINT = 'List each event type, or leave the key out to get all types.';
-  ELSIF is_valid IS NOT TRUE THEN
-    RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
-      USING ERRCODE = 'PB012';
-  END IF;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb := "postbox".queue_parse_options(options);
-  worker   uuid := given ->> 'worker';
-  shared   jsonb := CASE WHEN worker IS NULL THEN given END;
-  new_name text;
-  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-BEGIN
-  IF worker IS NOT NULL AND given -> 'lease_ms' IS NOT NULL THEN
-    RAISE EXCEPTION 'a worker cannot set lease_ms, which holds for the whole consumer'
-      USING ERRCODE = 'PB012', HINT = 'Declare it without the key worker.';
-  END IF;
-
-  SELECT c.renamed_to INTO new_name
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- An old replica must still start. It gets no events.
-  IF new_name IS NOT NULL THEN
-    RAISE WARNING 'consumer % was %', consumer,
-      CASE new_name WHEN consumer THEN 'moved to another database' ELSE 'renamed to ' || new_name END;
-    RETURN;
-  END IF;
-
-  IF NOT FOUND OR NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.kind = 'file'
-  ) THEN
-    PERFORM "postbox".subscribe(consumer);
-  END IF;
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1,
-    attempts_max = coalesce((shared -> 'attempts_max')::integer, c.attempts_max),
-    backoff_ms = coalesce((shared -> 'backoff_ms')::bigint, c.backoff_ms),
-    backoff_max_ms = coalesce((shared -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
-    lease_ms = coalesce((shared -> 'lease_ms')::bigint, c.lease_ms),
-    dead_blocks = coalesce((shared -> 'dead_blocks')::boolean, c.dead_blocks),
-    rate = CASE WHEN shared -> 'rate' IS NULL THEN c.rate ELSE shared ->> 'rate' END,
-    may_replace = CASE WHEN worker IS NOT NULL THEN c.may_replace END,
-    event_types = (
-      SELECT jsonb_agg(DISTINCT name)
-      FROM jsonb_array_elements_text(
-        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
-  WHERE c.consumer = consumer;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
-    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
-  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
-  SET options = excluded.options,
-    declared_us = excluded.declared_us,
-    live_until_us = excluded.live_until_us,
-    replaced_us = NULL,
-    lapsed_us = NULL;
-END $body$;
 CREATE FUNCTION "postbox".queue_wants(consumer text, event_type text)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
@@ -6613,93 +6463,6 @@ BEGIN
       event_type = ''
       OR (nullif(c.event_types, '[]')::jsonb @> to_jsonb(event_type)) IS NOT FALSE
       OR "postbox".queue_wants_all(consumer, true)));
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".set_consumer(consumer text, options text)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given     jsonb := "postbox".queue_parse_options(options);
-  types     jsonb := given -> 'event_types';
-  missing   jsonb := given;                      -- what the existing declarations cannot express
-  list      record;
-  is_enough boolean;
-  discarded bigint := 0;
-  now_us    bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-BEGIN
-  IF given = '{}' OR given - 'event_types' - 'topics' <> '{}' OR 'null' IN (types, given -> 'topics') THEN
-    RAISE EXCEPTION 'the options must have a list in event_types or topics, and no other key'
-      USING ERRCODE = 'PB012', HINT = 'declare_consumer() sets the policy, and can ask for all types or topics.';
-  END IF;
-
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NULL
-  FOR UPDATE;
-
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(left(consumer, 200))
-      USING ERRCODE = 'PB011', HINT = 'In a migration that also runs on new databases, call declare_consumer() first.';
-  END IF;
-
-  FOR list IN SELECT * FROM jsonb_each(given) LOOP
-    UPDATE "postbox".queue_declaration d
-    SET options = jsonb_set(d.options::jsonb, ARRAY[list.key], (
-      SELECT coalesce(jsonb_agg(name), '[]')
-      FROM jsonb_array_elements(list.value) name
-      WHERE d.options::jsonb -> list.key = 'null' OR d.options::jsonb -> list.key @> name))
-    WHERE d.consumer = consumer AND (d.options::jsonb -> list.key IS NOT NULL OR d.replaced_us IS NOT NULL);
-
-    -- A declaration in SQL outlasts every later file, so none is added if the others already give this list.
-    SELECT jsonb_agg(name) @> list.value
-      AND (bool_or(d.kind IN ('worker', 'sql') AND name IS NOT NULL)
-        OR NOT bool_or(d.kind IN ('file', 'option') AND d.options::jsonb -> list.key IS NULL))
-    INTO is_enough
-    FROM "postbox".queue_declaration d
-    LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (list.key = 'event_types' OR d.replaced_us IS NULL);
-
-    missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
-  END LOOP;
-
-  -- The routes of an earlier file would still bring events under these topics.
-  UPDATE "postbox".queue_declaration d
-  SET options = d.options::jsonb - 'routes'
-  WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration other
-    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL AND other.lapsed_us IS NULL);
-
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
-  WHERE missing <> '{}';
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1, event_types = coalesce(types::text, c.event_types)
-  WHERE c.consumer = consumer;
-
-  IF types IS NOT NULL THEN
-    -- Workers wait for this lock until the caller commits, so it is taken only if necessary.
-    PERFORM "postbox".queue_lock_counter(consumer)
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
-
-    -- The kept events of new types stay.
-    UPDATE "postbox".queue e
-    SET state = 'discarded', error = 'its type was removed from the consumer', discarded_by = NULL
-    WHERE e.consumer = consumer AND e.state = 'aside' AND e.retry_at IS NOT NULL AND NOT types @> to_jsonb(e.event_type);
-    GET DIAGNOSTICS discarded = ROW_COUNT;
-
-    DELETE FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type) AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type = u.event_type);
-  END IF;
-
-  INSERT INTO "postbox".queue_operation (verb, consumer, selection, events, who)
-  VALUES ('set', consumer, given, discarded, current_user);
 END $body$;
 CREATE FUNCTION "postbox".queue_is_new_type(event_type text)
 RETURNS boolean
@@ -6780,87 +6543,6 @@ BEGIN
       LIMIT 1) IS NULL;
   END LOOP;
 END $body$;
-CREATE FUNCTION "postbox".queue_inherit(consumer text)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_seqscan = on
-SET enable_sort = on
-SET enable_nestloop = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  patterns  text[];                              -- for LIKE; null for all topics
-  event_ids uuid[];
-  types     text[];
-  shift     bigint;
-BEGIN
-  SELECT array_agg(translate(regexp_replace(topic, '[%_\\]', '\\\&', 'g'), '*>', '%%')) INTO patterns
-  FROM "postbox".queue_declaration d,
-    jsonb_array_elements_text(
-      CASE d.options::jsonb -> 'topics' WHEN 'null' THEN '["*"]' ELSE d.options::jsonb -> 'topics' END) topic
-  WHERE d.consumer = consumer;
-
-  WITH accepted AS (
-    INSERT INTO "postbox".inbox AS i (event_id, consumer, digest)
-    SELECT f.event_id, consumer, f.digest
-    FROM "postbox".queue_future f
-    JOIN "postbox".queue_type t ON t.event_type = f.event_type
-    WHERE t.first_at > now() - interval '1 hour' AND (patterns IS NULL OR f.topic LIKE ANY (patterns))
-    ON CONFLICT DO NOTHING
-    RETURNING i.event_id)
-  SELECT array_agg(a.event_id) INTO event_ids
-  FROM accepted a;
-
-  IF event_ids IS NULL THEN
-    RETURN;
-  END IF;
-
-  -- The consumer's own events move behind the inherited ones.
-  SELECT greatest(r.last_id, cardinality(event_ids)) INTO shift
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer;
-
-  UPDATE "postbox".queue e
-  SET id = e.id + shift
-  WHERE e.consumer = consumer;
-
-  UPDATE "postbox".queue_lane l
-  SET head = l.head + shift
-  WHERE l.consumer = consumer;
-
-  UPDATE "postbox".queue_receiver r
-  SET last_id = r.last_id + shift, received = r.received + cardinality(event_ids)
-  WHERE r.consumer = consumer;
-
-  -- An event without its content counts as ignored, so that its workers learn how to get it from the outbox.
-  WITH inherited AS (
-    SELECT f.*
-    FROM "postbox".queue_future f
-    JOIN unnest(event_ids) accepted (id) ON accepted.id = f.event_id),
-  ignored AS (
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, f.event_id, f.event_type
-    FROM inherited f
-    WHERE f.headers IS NULL
-    ON CONFLICT DO NOTHING),
-  kept AS (
-    INSERT INTO "postbox".queue AS e (
-      consumer, id, event_id, lane, state, is_raw, error,
-      topic, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, payload, digest)
-    SELECT
-      consumer, row_number() OVER (ORDER BY f.id), f.event_id, f.lane, 'aside', false,
-      'its type is new, so it is kept for a handler',
-      f.topic, f.event_type, f.aggregate_type, f.aggregate_id, f.aggregate_seq, f.schema_version, f.content_type, f.headers,
-      f.payload, f.digest
-    FROM inherited f
-    WHERE f.headers IS NOT NULL
-    RETURNING e.event_type)
-  SELECT array_agg(DISTINCT k.event_type) INTO types
-  FROM kept k;
-
-  PERFORM "postbox".queue_note_kept(consumer, types);
-END $body$;
 CREATE FUNCTION "postbox".queue_latest_option(consumer text, key text)
 RETURNS jsonb
 LANGUAGE sql STABLE
@@ -6871,135 +6553,6 @@ AS $body$
   ORDER BY d.declared_us DESC
   LIMIT 1
 $body$;
-CREATE FUNCTION "postbox".queue_may_replace(consumer text, older text)
-RETURNS boolean
-LANGUAGE sql STABLE
-AS $body$
-  SELECT EXISTS (
-    SELECT
-    FROM "postbox".queue_consumer c
-    WHERE c.consumer = $2 AND c.renamed_to IS NULL AND (c.is_subscribed OR "postbox".queue_first_declared($2) IS NOT NULL)
-  ) AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration own
-    JOIN "postbox".queue_declaration other ON other.options::jsonb -> 'process' = own.options::jsonb -> 'process'
-    WHERE own.consumer = $1 AND other.consumer = $2)
-$body$;
-CREATE FUNCTION "postbox".queue_covers(consumer text, older text)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-BEGIN
-  IF "postbox".queue_latest_option(consumer, 'broker') = "postbox".queue_latest_option(older, 'broker') THEN
-    RETURN ("postbox".queue_latest_option(consumer, 'topics') @> "postbox".queue_latest_option(older, 'topics')) IS NOT FALSE;
-  END IF;
-
-  -- No list can have the type `*`, so only a consumer of all types wants it.
-  RETURN EXISTS (
-    SELECT
-    FROM (
-      SELECT "postbox".queue_latest_option(older, 'event_types')
-      UNION
-      SELECT w.event_types::jsonb
-      FROM "postbox".queue_worker w
-      WHERE w.consumer = older AND w.seen_at > now() - interval '15 s'
-    ) declared (types)
-    WHERE (
-      SELECT bool_and("postbox".queue_wants(consumer, name))
-      FROM jsonb_array_elements_text(coalesce(nullif(declared.types, 'null'), '["*"]')) name));
-END $body$;
-CREATE FUNCTION "postbox".queue_find_older(consumer text)
-RETURNS text
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  declared_at   timestamptz := "postbox".queue_first_declared(consumer);
-  is_answered   boolean;
-  is_first_hour boolean;
-BEGIN
-  SELECT bool_or(d.consumer = consumer AND d.kind = 'sql'),
-    declared_at < to_timestamp(min(d.first_us) / 1e6) + interval '1 hour'
-  INTO is_answered, is_first_hour
-  FROM "postbox".queue_declaration d;
-
-  IF declared_at IS NULL OR is_answered THEN
-    RETURN NULL;
-  END IF;
-
-  -- In a database's first hour, its programs start one by one. There is a doubt only once a candidate has run and stopped.
-  RETURN (
-    SELECT (array_agg(c.consumer ORDER BY jsonb_array_length(nullif(latest.types, 'null')) DESC, c.consumer))[1]
-    FROM "postbox".queue_consumer c
-    CROSS JOIN "postbox".queue_latest_option(c.consumer, 'event_types') latest (types)
-    WHERE c.consumer <> consumer
-      AND c.may_replace IS NULL
-      AND ("postbox".queue_first_declared(c.consumer) < declared_at) IS NOT FALSE
-      AND "postbox".queue_may_replace(consumer, c.consumer)
-      AND "postbox".queue_covers(consumer, c.consumer)
-    HAVING bool_or(NOT is_first_hour OR EXISTS (
-      SELECT
-      FROM "postbox".queue_applied a
-      WHERE a.consumer = c.consumer
-    ) AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_worker w
-      WHERE w.consumer = c.consumer AND w.seen_at > now() - interval '5 s')));
-END $body$;
-CREATE FUNCTION "postbox".queue_admit(consumer text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = on
-SET enable_sort = on
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  own   record;
-  older text;
-BEGIN
-  SELECT c.is_new, c.may_replace INTO own
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  IF NOT own.is_new AND own.may_replace IS NULL THEN
-    RETURN true;
-  ELSIF "postbox".queue_may_replace(consumer, own.may_replace) THEN
-    RETURN false;
-  END IF;
-
-  PERFORM
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer
-  FOR UPDATE;
-
-  -- A migration can hold this lock for long. The next call then tries again.
-  SELECT c.is_new, c.may_replace, c.is_subscribed INTO own
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer
-  FOR UPDATE SKIP LOCKED;
-
-  IF NOT FOUND THEN
-    RETURN false;
-  ELSIF NOT own.is_new AND own.may_replace IS NULL THEN
-    RETURN true;
-  END IF;
-
-  -- Sequence order cannot begin in the middle of an aggregate.
-  IF own.is_new AND own.is_subscribed
-    AND "postbox".queue_latest_option(consumer, 'relay') ->> 'order' IS DISTINCT FROM 'sequence'
-  THEN
-    PERFORM "postbox".queue_inherit(consumer);
-  END IF;
-
-  older := "postbox".queue_find_older(consumer);
-
-  UPDATE "postbox".queue_consumer c
-  SET is_new = false, may_replace = older, revision = c.revision + (older IS DISTINCT FROM own.may_replace)::integer
-  WHERE c.consumer = consumer;
-
-  RETURN older IS NULL;
-END $body$;
 CREATE FUNCTION "postbox".queue_open_lanes(consumer text, lanes uuid[], heads bigint[])
 RETURNS void
 LANGUAGE plpgsql
@@ -7319,28 +6872,6 @@ AS $body$
     AND ($2 IS NOT NULL OR "postbox".queue_wants($1, u.event_type))
     AND (NOT u.is_reported OR u.aside_at < $3)
 $body$;
-CREATE FUNCTION "postbox".queue_mark_overtaken(consumer text, lane uuid, applied bigint)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_sort = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  marked bigint;
-BEGIN
-  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
-  SELECT e.id INTO marked
-  FROM "postbox".queue e
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id < applied
-    AND concat(e.state) = 'aside' AND e.last_outcome = 'overtaken'
-  ORDER BY e.id DESC
-  LIMIT 1;
-
-  UPDATE "postbox".queue e
-  SET last_outcome = 'overtaken'
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id > coalesce(marked, 0) AND e.id < applied
-    AND concat(e.state) = 'aside';
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_return_lane(consumer text, lane uuid, types text[])
 RETURNS void
 LANGUAGE plpgsql
@@ -7386,217 +6917,6 @@ AS $body$
   LEFT JOIN "postbox".queue_declaration d ON d.consumer = $1 AND d.declarer = $2
   WHERE c.consumer = $1
 $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_record(lease "postbox".queue_lease)
-RETURNS text
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  policy    "postbox".queue_consumer;
-  dead      text;                                -- the state that this consumer's dead events get
-  is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
-  reason    text;
-BEGIN
-  IF lease.state = 'released' THEN
-    RETURN NULL;
-  END IF;
-
-  policy := "postbox".queue_policy(lease.consumer, lease.worker);
-  dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
-
-  -- Only the first event of each lane gets the time, because the others wait behind it. A batch also splits, or one event
-  -- could defer all of them for ever. One of its events may have a later time from queue_postpone().
-  IF lease.state = 'deferred' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET retry_at = greatest(lease.retry_at, CASE WHEN is_batch THEN e.retry_at END),
-        error = coalesce(lease.error, 'the handler deferred the event'),
-        last_outcome = NULL
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
-    END LOOP;
-
-    IF NOT is_batch THEN
-      RETURN NULL;
-    END IF;
-  END IF;
-
-  -- Any event of the lease may have left writes, so none of them runs again by itself.
-  IF lease.state = 'ended' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = dead,
-        attempts = e.attempts + 1,
-        last_outcome = NULL,
-        error = 'the handler ended its own transaction, so some of its writes may have stayed: '
-          || coalesce(lease.error, 'the worker stopped before the handler returned')
-          || '; hint: remove the commit or rollback, and check those writes before you retry the event'
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
-        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN 'failure';
-  END IF;
-
-  -- The culprit is unknown, so no attempt is used. Each event runs alone next time.
-  IF is_batch OR lease.state = 'abandoned' AND NOT lease.is_trial THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = 'suspect', last_outcome = CASE WHEN lease.state = 'abandoned' AND NOT is_batch THEN lease.state END
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
-        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
-    RETURN 'unhandled';
-  END IF;
-
-  -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
-  reason := coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed');
-
-  UPDATE "postbox".queue e
-  SET attempts = e.attempts + 1,
-    error = reason,
-    history = right(concat(e.history, chr(10), json_build_object(
-      'at', (extract(epoch FROM now()) * 1000000)::bigint,
-      'attempts', e.attempts + 1,
-      'state', CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'retry' ELSE 'dead' END,
-      'error', left(split_part(reason, chr(10), 1), 300))), 8000),
-    retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
-    state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
-    last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
-  WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-  RETURN 'failure';
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_close(consumer text, leases tid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  lease     "postbox".queue_lease;
-  lanes     uuid[];
-  failures  integer;
-  unhandled "postbox".queue_lease[];
-  addresses tid[];
-  has_aside boolean;
-
-  -- For outages.sql.
-  failed     "postbox".queue_lease[];
-  has_failed boolean;
-  succeeded  text[];
-
-  -- One element for each run of events that was applied.
-  runs       integer := 0;
-  run_leases uuid[];
-  run_times  timestamptz[];
-  run_lanes  uuid[];
-  run_firsts bigint[];
-  run_lasts  bigint[];
-BEGIN
-  IF cardinality(leases) = 0 THEN
-    RETURN;
-  END IF;
-
-  FOR lease IN
-    DELETE FROM "postbox".queue_lease s
-    WHERE s.ctid = ANY (leases)
-    RETURNING s.*
-  LOOP
-    lanes := lanes || lease.lanes;
-
-    IF lease.state = 'done' THEN
-      FOR run IN 1..cardinality(lease.lanes) LOOP
-        runs := runs + 1;
-        run_leases[runs] := lease.id;
-        run_times[runs] := lease.ended_at;
-        run_lanes[runs] := lease.lanes[run];
-        run_firsts[runs] := lease.firsts[run];
-        run_lasts[runs] := lease.lasts[run];
-      END LOOP;
-    ELSE
-      CASE "postbox".queue_record(lease)
-        WHEN 'failure' THEN failures := coalesce(failures, 0) + 1;
-        WHEN 'unhandled' THEN unhandled := unhandled || lease;
-        ELSE NULL;
-      END CASE;
-
-      -- A conflict with another transaction defers an event for at most 100 ms.
-      IF cardinality(lease.lanes) = 1 AND lease.firsts = lease.lasts AND (
-        lease.state = 'failed' OR lease.state = 'deferred' AND lease.retry_at > clock_timestamp() + interval '100 ms'
-      ) THEN
-        failed := failed || lease;
-      END IF;
-    END IF;
-  END LOOP;
-
-  IF runs > 0 THEN
-    -- The ORDER BY keeps the subquery apart, so each run is one range of the index, whatever the statistics say.
-    -- The lock follows a concurrent update. Only a later statement sees the row at its new address.
-    WITH applied AS (
-      SELECT n, e.ctid, e.event_id
-      FROM generate_series(1, runs) n
-      CROSS JOIN LATERAL (
-        SELECT e.ctid, e.event_id
-        FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.lane = run_lanes[n] AND e.id BETWEEN run_firsts[n] AND run_lasts[n]
-          AND e.state IN ('new', 'suspect')
-        ORDER BY e.id
-        FOR UPDATE) e),
-    recorded AS (
-      INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
-      SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
-      FROM applied a
-      GROUP BY 2, 3)
-    SELECT array_agg(a.ctid),
-      EXISTS (SELECT FROM "postbox".queue_unhandled u WHERE u.consumer = consumer),
-      EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = consumer)
-    INTO addresses, has_aside, has_failed
-    FROM applied a;
-
-    IF has_failed OR failed IS NOT NULL THEN
-      succeeded := ARRAY(SELECT left(e.event_type, 255) FROM "postbox".queue e WHERE e.ctid = ANY (addresses));
-    END IF;
-
-    DELETE FROM "postbox".queue e
-    WHERE e.ctid = ANY (addresses);
-  END IF;
-
-  -- The lanes are locked in sorted order, to avoid deadlocks.
-  IF cardinality(lanes) > 1 THEN
-    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
-  END IF;
-  PERFORM "postbox".queue_advance(consumer, lanes);
-
-  IF has_aside THEN
-    FOR run IN 1..runs LOOP
-      PERFORM "postbox".queue_mark_overtaken(consumer, run_lanes[run], run_lasts[run]);
-    END LOOP;
-  END IF;
-
-  IF failures > 0 THEN
-    PERFORM "postbox".queue_count(consumer, failures, 0);
-  END IF;
-
-  IF failed IS NOT NULL THEN
-    PERFORM "postbox".queue_lock_counter(consumer);
-
-    FOREACH lease IN ARRAY failed LOOP
-      PERFORM "postbox".queue_note_failure(consumer, lease.lanes[1], lease.firsts[1]);
-    END LOOP;
-  END IF;
-
-  IF succeeded IS NOT NULL THEN
-    PERFORM "postbox".queue_note_success(consumer, succeeded);
-  END IF;
-
-  IF unhandled IS NOT NULL THEN
-    FOREACH lease IN ARRAY unhandled LOOP
-      PERFORM "postbox".queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
-    END LOOP;
-  END IF;
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_predict_death(lease uuid, outcome text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -7625,833 +6945,6 @@ BEGIN
   WHERE s.ctid = address;
 
   RETURN is_dead IS TRUE;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_store(
-  consumer        text,
-  term            text,
-  messages        integer,
-  event_ids       uuid[],
-  lanes           uuid[],
-  states          text[],
-  errors          text[],
-  topics          text[],
-  event_types     text[],
-  aggregate_types text[],
-  aggregate_ids   text[],
-  aggregate_seqs  bigint[],
-  schema_versions integer[],
-  content_types   text[],
-  headers         json[],
-  payloads        bytea[],
-  digests         bigint[]
-)
-RETURNS integer
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  total     integer := cardinality(event_ids);
-  receiver  tid;
-  last_id   bigint;
-  fresh     uuid[];
-  is_repeat boolean[];                           -- for each event; null if all are fresh
-  this      uuid;
-  past_ids  bigint[] := nullif(current_setting('postbox.past_ids', true), '');
-BEGIN
-  -- The commit must be durable, because the broker forgets these messages after it.
-  IF current_setting('synchronous_commit') = 'off' THEN
-    PERFORM set_config('synchronous_commit', 'on', true);
-  END IF;
-
-  SELECT r.ctid, r.last_id INTO receiver, last_id
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
-  FOR UPDATE;
-  IF NOT FOUND THEN
-    RETURN NULL;
-  END IF;
-
-  -- A rename may have committed while this call waited for the lock.
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL;
-  IF FOUND THEN
-    RETURN NULL;
-  END IF;
-
-  fresh := "postbox".queue_accept(consumer, event_ids, digests);
-
-  -- An event that was ignored is no duplicate if the consumer wants its type now.
-  IF cardinality(fresh) < total THEN
-    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
-      SELECT m.event_id
-      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
-      JOIN "postbox".queue_consumer c ON c.consumer = consumer
-      WHERE m.state NOT IN ('ignored', 'aside') AND (
-        c.event_types IS NULL
-        OR c.event_types::jsonb @> to_jsonb(m.event_type)
-        OR (SELECT "postbox".queue_wants_all(consumer, true)))
-      EXCEPT
-      SELECT unnest(fresh)));
-
-    is_repeat := ARRAY(
-      SELECT event_ids[n] NOT IN (SELECT unnest(fresh))
-      FROM generate_series(1, total) n);
-  END IF;
-
-  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
-  IF 'ignored' = ANY (states) THEN
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, event_ids[n], left(event_types[n], 255)
-    FROM generate_series(1, total) n
-    WHERE states[n] = 'ignored'
-      AND is_repeat[n] IS NOT TRUE
-      AND event_types[n] <> 'postbox.heartbeat'
-      AND strpos(headers[n]::text, '"dead-attempts":') = 0
-    ON CONFLICT DO NOTHING;
-  END IF;
-
-  -- Subscripts cost less than an unnest() for each array. They take constant time only in a generic plan.
-  WITH stored AS (
-    INSERT INTO "postbox".queue AS e (
-      consumer, id, event_id, lane, state, is_raw,
-      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload, digest, last_outcome)
-    SELECT
-      consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
-      replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
-      errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
-      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
-      CASE WHEN past_ids IS NOT NULL THEN 'past' END
-    FROM generate_series(1, total) n
-    WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
-    RETURNING e.lane, e.id, e.state)
-  -- The lanes are locked last, because workers skip or wait for them until the commit. New ids lower no head, so this is all
-  -- that queue_open_lanes() would do. A call would add a fifth to the cost of a lone event.
-  INSERT INTO "postbox".queue_lane (consumer, lane, head)
-  SELECT consumer, first.lane, first.id
-  FROM (
-    SELECT s.lane, min(s.id) AS id
-    FROM stored s
-    WHERE s.state IN ('new', 'dead') AND past_ids IS NULL
-    GROUP BY s.lane
-    ORDER BY s.lane
-    OFFSET 0) first
-  WHERE (
-    SELECT l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.lane = first.lane
-    ORDER BY l.head DESC
-    LIMIT 1
-    FOR UPDATE) IS NULL;
-
-  IF past_ids IS NOT NULL THEN
-    PERFORM "postbox".queue_open_lanes(consumer, array_agg(first.lane), array_agg(first.id))
-    FROM (
-      SELECT lanes[n] AS lane, min(past_ids[n]) AS id
-      FROM generate_series(1, total) n
-      WHERE states[n] IN ('new', 'dead') AND is_repeat[n] IS NOT TRUE
-      GROUP BY 1
-      ORDER BY 1) first;
-  END IF;
-
-  last_id := last_id + total;
-
-  -- An early event enters its lane at once if no lower number is missing.
-  IF 'early' = ANY (states) THEN
-    FOR this IN
-      SELECT DISTINCT m.lane
-      FROM unnest(lanes, states) m (lane, state)
-      WHERE m.state = 'early'
-      ORDER BY 1
-    LOOP
-      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
-    END LOOP;
-  END IF;
-
-  IF 'aside' = ANY (states) THEN
-    PERFORM "postbox".queue_note_kept(consumer, ARRAY(
-      SELECT event_types[n]
-      FROM generate_series(1, total) n
-      WHERE states[n] = 'aside'));
-  END IF;
-
-  UPDATE "postbox".queue_receiver r
-  SET last_id = last_id,
-    received = r.received + cardinality(fresh),
-    duplicates = r.duplicates + messages - cardinality(fresh)
-  WHERE r.ctid = receiver;
-
-  PERFORM pg_notify('postbox_queue', consumer)
-  WHERE cardinality(fresh) > 0;
-
-  RETURN cardinality(fresh);
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
-  policy      "postbox".queue_consumer,
-  worker      uuid,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer,
-  due_from    timestamptz
-)
-RETURNS text[]
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  this      record;                              -- the current lane
-  event     "postbox".queue;
-  events    text[] := '{}';
-  bytes     bigint := 0;
-  leased    tid[] := '{}';                       -- the lanes of all new leases
-  is_unused boolean := true;                     -- `this` is in no lease yet
-  is_last   boolean := false;                    -- this call takes no further lease
-  has_trial boolean;                             -- the worker has a recent trial
-  busy      integer;                             -- the number of leases in `held`
-  prepared  record;
-  types     jsonb;                               -- see queue_prepare_worker()
-  late      text[];
-  refused   jsonb;                               -- see resting.sql
-  limit_at  timestamptz;                         -- see frozen.sql
-  others    text[] := '{}';                      -- the versions that are left for other workers
-  passes    integer := 500;                      -- how many more events this call may pass over
-  is_passed boolean;
-  has_waits boolean;                             -- see outages.sql
-  parks     integer := 0;
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.ctid, l.lane, l.head, l.due_at
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-      AND l.ctid <> ALL (leased)
-      AND (others = '{}' OR (
-        SELECT e.schema_version || ' ' || e.event_type = ANY (others)
-        FROM "postbox".queue e
-        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-        ORDER BY e.id
-        LIMIT 1) IS NOT TRUE)
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-BEGIN
-  prepared := "postbox".queue_prepare_worker(policy, worker, max);
-  types := CASE WHEN policy.event_types IS NOT NULL THEN prepared.types END;
-  late := prepared.late;
-
-  OPEN due;
-  FETCH due INTO this;
-  IF NOT FOUND THEN
-    CLOSE due;
-    RETURN events;
-  END IF;
-
-  SELECT w.refused,
-    now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms',
-    EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = policy.consumer AND o.since IS NOT NULL)
-  INTO refused, limit_at, has_waits
-  FROM "postbox".queue_worker w
-  WHERE w.consumer = policy.consumer AND w.id = worker;
-
-  FOR taken IN 0..max - 1 LOOP
-    DECLARE
-      lease    uuid;
-      room     integer := batch;                 -- how many more events fit into this lease
-      runs     integer := 0;                     -- the number of lanes in this lease
-      is_trial boolean := false;
-      lanes    uuid[];
-      firsts   bigint[];
-      lasts    bigint[];
-    BEGIN
-      <<filling>>
-      WHILE room > 0 LOOP
-        IF NOT is_unused THEN
-          FETCH due INTO this;
-          is_last := NOT FOUND;
-          EXIT WHEN is_last;
-        END IF;
-        is_unused := false;
-        is_passed := false;
-
-        IF late <> '{}' THEN
-          PERFORM "postbox".queue_return_lane(policy.consumer, this.lane, late);
-
-          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
-          FROM "postbox".queue_lane l
-          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
-        END IF;
-
-        FOR event IN
-          SELECT e.*
-          FROM "postbox".queue e
-          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
-            AND e.state IN ('new', 'suspect', 'dead')
-          ORDER BY e.id
-          LIMIT room
-        LOOP
-          EXIT WHEN event.state = 'dead';
-
-          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> ''
-            OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
-          EXIT WHEN is_passed;
-
-          IF has_waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
-            IF "postbox".queue_park(event) THEN
-              parks := parks + 1;
-              is_last := parks >= 500;
-              EXIT filling WHEN is_last;
-              CONTINUE filling;
-            END IF;
-          END IF;
-
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
-          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
-          IF is_last OR runs > 0 AND event.state = 'suspect' THEN
-            is_unused := this.lane IS DISTINCT FROM lanes[runs];
-            EXIT filling;
-          END IF;
-
-          -- This event needs a trial.
-          IF event.last_outcome = 'abandoned' THEN
-            IF busy IS NULL THEN
-              SELECT count(*), bool_or((
-                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
-                FROM "postbox".queue_lease s
-                WHERE s.id = h.id::uuid AND s.state = 'open'))
-              INTO busy, has_trial
-              FROM json_object_keys(held::json) h (id);
-            END IF;
-            CONTINUE filling WHEN has_trial;
-
-            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
-            is_last := busy + taken >= concurrency;
-            EXIT filling WHEN is_last;
-            is_trial := true;
-            has_trial := true;
-          END IF;
-
-          IF this.lane IS DISTINCT FROM lanes[runs] THEN
-            runs := runs + 1;
-            lanes[runs] := this.lane;
-            firsts[runs] := event.id;
-            leased := array_append(leased, this.ctid);
-            lease := coalesce(lease, gen_random_uuid());
-          END IF;
-          lasts[runs] := event.id;
-          bytes := bytes + coalesce(octet_length(event.payload), 0);
-
-          events := array_append(events, json_build_object(
-            'lease', lease,
-            'event_id', event.event_id,
-            'event_type', event.event_type,
-            'aggregate_type', event.aggregate_type,
-            'aggregate_id', event.aggregate_id,
-            'aggregate_seq', event.aggregate_seq::text,
-            'schema_version', event.schema_version,
-            'content_type', event.content_type,
-            'headers', event.headers::text,
-            'payload', encode(event.payload, 'hex'),
-            'topic', event.topic,
-            'attempts', event.attempts,
-            'received_at', event.received_at,
-            'refuses_commit', policy.refuses_commit)::text);
-
-          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-          EXIT WHEN room = 0;
-        END LOOP;
-
-        CONTINUE WHEN this.lane = lanes[runs];
-
-        IF is_passed IS NOT TRUE THEN
-          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
-        ELSIF passes = 0 THEN
-          -- The worker would take an empty reply for an empty queue, and wait.
-          PERFORM pg_notify('postbox_queue', policy.consumer);
-          is_last := true;
-          EXIT;
-        ELSIF "postbox".queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
-          passes := passes - 1;
-
-          -- Go on with the lane's next event.
-          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
-          FROM "postbox".queue_lane l
-          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
-          is_unused := (this.due_at <= now()) IS TRUE;
-        ELSE
-          passes := passes - 1;
-          others := others || (event.schema_version || ' ' || event.event_type);
-
-          -- A new cursor leaves the lanes of that version alone.
-          CLOSE due;
-          OPEN due;
-        END IF;
-      END LOOP;
-
-      IF runs > 0 THEN
-        INSERT INTO "postbox".queue_lease (
-          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, retry_at, expires_at)
-        VALUES (
-          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial, limit_at,
-          clock_timestamp() + policy.lease_ms * interval '1 ms');
-      END IF;
-    END;
-    EXIT WHEN is_last;
-  END LOOP;
-  CLOSE due;
-
-  -- Lanes of other types may be due behind the parked ones.
-  IF parks >= 500 THEN
-    PERFORM pg_notify('postbox_queue', policy.consumer);
-  END IF;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (leased);
-
-  RETURN events;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_serve(
-  consumer        text,
-  worker          uuid,
-  name            text,
-  concurrency     integer,
-  held            text,
-  max             integer,
-  batch           integer,
-  is_strict       boolean,
-  needs_heartbeat boolean,
-  OUT events      text,
-  OUT lease_ms    bigint,
-  OUT wait_ms     integer,
-  OUT seen_at     timestamptz,
-  OUT is_revised  boolean
-)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-SET lock_timeout = '5s'
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  stored   record;
-  policy   "postbox".queue_consumer;
-  due_from timestamptz;
-  ended    tid[];
-  heads    record;
-  leased   text[];
-  allowed  record;
-BEGIN
-  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.rate, w.event_types::jsonb AS types,
-    w.refused IS NOT NULL OR EXISTS (
-      SELECT
-      FROM "postbox".queue_unhandled u
-      WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
-    ) OR EXISTS (
-      SELECT
-      FROM "postbox".queue_outage o
-      WHERE o.consumer = consumer AND o.since IS NOT NULL
-    ) AS needs_care
-  INTO stored
-  FROM "postbox".queue_consumer c
-  LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  IF needs_heartbeat AND stored.seen_at IS NULL THEN
-    RETURN;
-  END IF;
-
-  policy := stored.policy;
-  policy.refuses_commit := policy.refuses_commit OR is_strict;
-  policy.rate := coalesce(stored.rate, policy.rate);
-  lease_ms := policy.lease_ms;
-  seen_at := stored.seen_at;
-  is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
-
-  -- A new consumer may have got events that must return first.
-  IF policy.is_new OR policy.may_replace IS NOT NULL THEN
-    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
-    stored.needs_care := true;
-  END IF;
-
-  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
-  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
-    due_from := stored.due_from;
-    ended := ARRAY(
-      SELECT s.ctid
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
-      ORDER BY s.ended_at
-      FOR UPDATE SKIP LOCKED);
-
-    IF ended <> '{}' THEN
-      PERFORM "postbox".queue_close(consumer, ended);
-    END IF;
-  ELSE
-    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
-    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
-    PERFORM "postbox".queue_drop_kept(consumer);
-
-    IF seen_at IS NULL THEN
-      policy.rate := ("postbox".queue_policy(consumer, worker)).rate;
-    END IF;
-  END IF;
-
-  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
-  IF policy.rate IS NOT NULL AND max > 0 AND NOT policy.is_paused THEN
-    allowed := "postbox".queue_allowance(consumer, policy.rate);
-    max := least(max, allowed.events, concurrency - (SELECT count(*) FROM json_object_keys(held::json)));
-
-    leased := CASE
-      WHEN max > 0 THEN
-        "postbox".queue_lease_due(policy, worker, concurrency, held, max, least(batch, allowed.events / max), due_from)
-      ELSE '{}'
-    END;
-    PERFORM "postbox".queue_spend(consumer, policy.rate, cardinality(leased));
-
-    IF cardinality(leased) = allowed.events THEN
-      wait_ms := allowed.wait_ms;
-    ELSIF max > 0 AND leased = '{}' THEN
-      wait_ms := "postbox".queue_wait(consumer, held, due_from);
-    END IF;
-  ELSIF max > 0 AND NOT policy.is_paused THEN
-    IF batch = 1 AND NOT stored.needs_care AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
-      heads := "postbox".queue_lease_heads(
-        policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
-      leased := heads.events;
-
-      IF cardinality(leased) < max AND NOT heads.has_more THEN
-        wait_ms := "postbox".queue_wait(consumer, held, due_from);
-      END IF;
-    END IF;
-
-    IF leased IS NULL THEN
-      leased := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
-
-      IF leased = '{}' THEN
-        wait_ms := "postbox".queue_wait(consumer, held, due_from);
-      END IF;
-    END IF;
-  END IF;
-
-  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
-  IF random() * 500 < coalesce(cardinality(leased), 0) + 1 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  events := concat('[', array_to_string(leased, ','), ']');
-END $body$;
-CREATE OR REPLACE PROCEDURE "postbox".dispatch_leases(
-  consumer     text,
-  worker       text,
-  name         text,
-  concurrency  integer,
-  held         text,
-  max          integer,
-  batch        integer,
-  report       text,
-  INOUT events text DEFAULT NULL,
-  INOUT status text DEFAULT NULL
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb := coalesce(report, '{}');
-  lease    text;
-  is_lost  boolean;
-  lost     text[] := '{}';
-  drained  boolean;
-  served   record;
-  warnings json;
-
-  -- A worker that ends when the queue is empty would never have run for five minutes.
-  skips_downtime boolean := NOT given @> '{"until_empty": true}';
-BEGIN
-  IF given #> '{with_transaction,0}' IS NOT NULL THEN
-    FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
-      CALL "postbox".check_lease(lease, is_lost);
-      lost := CASE WHEN is_lost THEN lost || lease ELSE lost END;
-    END LOOP;
-  END IF;
-
-  -- The call's own transaction usually serves.
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  END IF;
-
-  LOOP
-    -- A completion must be durable before the aggregate's next event runs. If a server crash loses anything else, the
-    -- next call repeats it. A handler's commit flushes this transaction too.
-    IF given #> '{done,0}' IS NOT NULL THEN
-      PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
-    ELSE
-      SET LOCAL synchronous_commit = off;
-    END IF;
-
-    served := "postbox".queue_serve(
-      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
-    events := served.events;
-    EXIT WHEN events IS NOT NULL;
-
-    -- This is the worker's first call.
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    PERFORM "postbox".queue_skip_downtime(consumer);
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    skips_downtime := false;
-  END LOOP;
-
-  IF given #> '{without_transaction,0}' IS NOT NULL THEN
-    SET LOCAL enable_seqscan = off;
-
-    lost := lost || ARRAY(
-      SELECT running.id
-      FROM jsonb_array_elements_text(given -> 'without_transaction') running (id)
-      WHERE consumer IS DISTINCT FROM (
-        SELECT s.consumer
-        FROM "postbox".queue_lease s
-        WHERE s.id = running.id::uuid AND s.state = 'open'));
-  END IF;
-
-  IF given -> 'until_empty' = 'true' THEN
-    drained := events = '[]' AND held::jsonb = '{}' AND NOT "postbox".queue_wake(consumer);
-    drained := drained AND "postbox".is_drained(consumer) AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_worker w
-      JOIN "postbox".queue_consumer c ON c.consumer = w.consumer AND NOT c.is_paused
-      CROSS JOIN "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
-      WHERE w.consumer = consumer AND w.id = worker::uuid);
-  END IF;
-
-  -- A change to the declarations can make events return in this call, and its reply must say so.
-  IF served.is_revised OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at THEN
-    SELECT coalesce(json_agg(w), '[]') INTO warnings
-    FROM "postbox".queue_warnings(consumer, worker::uuid) w;
-  END IF;
-
-  -- The stored heartbeat can be 900 ms older than this call.
-  status := concat(
-    '{"lost":', array_to_json(lost),
-    ',"is_drained":', (drained IS TRUE)::text,
-    ',"lease_ms":', greatest(served.lease_ms, 3000) - 900,
-    ',"wait_ms":' || served.wait_ms::text,
-    ',"warnings":' || warnings::text, '}');
-  COMMIT;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
-RETURNS TABLE (
-  lease          uuid,
-  event_id       uuid,
-  event_type     text,
-  aggregate_type text,
-  aggregate_id   text,
-  aggregate_seq  bigint,
-  schema_version integer,
-  content_type   text,
-  headers        json,
-  payload        bytea,
-  topic          text,
-  attempts       integer,
-  received_at    timestamptz
-)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  policy  record;
-  this    record;                                -- the current lane
-  event   "postbox".queue;
-  room    integer := max;                        -- how many more events fit into the batch
-  bytes   bigint := 0;
-  runs    integer := 0;                          -- the number of lanes in the batch
-  lanes   uuid[];
-  firsts  bigint[];
-  lasts   bigint[];
-  types   jsonb;                                 -- see queue_types_of()
-  late    text[];                                -- see queue_returning()
-  passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over, or park
-  taken   integer := 0;
-  waits   boolean;                               -- see outages.sql
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
-      USING ERRCODE = 'PB010',
-      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
-  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c.lease_ms, c.is_paused, c.event_types, c.is_new, c.may_replace, c.rate INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
-  PERFORM set_config('synchronous_commit', 'off', true);
-
-  IF policy.is_new OR policy.may_replace IS NOT NULL THEN
-    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
-  END IF;
-
-  PERFORM "postbox".queue_settle(consumer);
-  PERFORM "postbox".queue_drop_kept(consumer);
-
-  IF random() < 0.01 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  IF policy.is_paused OR "postbox".queue_is_copy() THEN
-    RETURN;
-  END IF;
-
-  IF policy.event_types IS NOT NULL THEN
-    types := "postbox".queue_types_of(consumer, NULL);
-  END IF;
-
-  SELECT ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL)),
-    EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = consumer AND o.since IS NOT NULL)
-  INTO late, waits;
-
-  IF late <> '{}' THEN
-    PERFORM "postbox".queue_return(consumer, late, max);
-  END IF;
-
-  IF policy.rate IS NOT NULL THEN
-    room := least(room, ("postbox".queue_allowance(consumer, policy.rate)).events);
-  END IF;
-
-  OPEN due;
-  <<filling>>
-  WHILE room > 0 AND passes > 0 LOOP
-    FETCH due INTO this;
-    EXIT WHEN NOT FOUND;
-    passed := NULL;
-
-    IF late <> '{}' THEN
-      PERFORM "postbox".queue_return_lane(consumer, this.lane, late);
-      this.head := 0;
-    END IF;
-
-    FOR event IN
-      SELECT e.*
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT room
-    LOOP
-      EXIT WHEN event.state = 'dead';
-
-      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
-        passed := event.id;
-        EXIT;
-      END IF;
-
-      IF waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
-        IF "postbox".queue_park(event) THEN
-          passes := passes - 1;
-          CONTINUE filling;
-        END IF;
-      END IF;
-
-      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
-      bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
-        room := 0;
-        EXIT;
-      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
-        runs := runs + 1;
-        lanes[runs] := this.lane;
-        firsts[runs] := event.id;
-        lease := coalesce(lease, gen_random_uuid());
-      END IF;
-      lasts[runs] := event.id;
-
-      event_id := event.event_id;
-      event_type := event.event_type;
-      aggregate_type := event.aggregate_type;
-      aggregate_id := event.aggregate_id;
-      aggregate_seq := event.aggregate_seq;
-      schema_version := event.schema_version;
-      content_type := event.content_type;
-      headers := event.headers;
-      payload := event.payload;
-      topic := event.topic;
-      attempts := event.attempts;
-      received_at := event.received_at;
-      RETURN NEXT;
-
-      taken := taken + 1;
-      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-      EXIT WHEN room = 0;
-    END LOOP;
-
-    IF this.lane = lanes[runs] THEN
-      UPDATE "postbox".queue_lane l
-      SET due_at = NULL
-      WHERE l.consumer = consumer AND l.lane = this.lane;
-    ELSIF passed IS NOT NULL THEN
-      passes := passes - 1;
-
-      -- Only a new cursor sees the lane's next event.
-      IF "postbox".queue_pass_over(consumer, this.lane, passed, NULL) THEN
-        CLOSE due;
-        OPEN due;
-      END IF;
-    ELSIF room > 0 THEN
-      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
-    END IF;
-  END LOOP;
-  CLOSE due;
-
-  IF policy.rate IS NOT NULL THEN
-    PERFORM "postbox".queue_spend(consumer, policy.rate, taken);
-  END IF;
-
-  IF runs > 0 THEN
-    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
-  END IF;
 END $body$;
 CREATE FUNCTION "postbox".queue_terminate(holder xid)
 RETURNS void
@@ -8642,242 +7135,6 @@ BEGIN
   SET paced_us = floor(now_us - least(abs(now_us - c.paced_us), interval_us + 150000) + events * interval_us)
   WHERE c.consumer = consumer AND events > 0;
 END $body$;
-CREATE FUNCTION "postbox".queue_parked_at(event_type text)
-RETURNS timestamptz
-LANGUAGE sql STABLE
-AS $body$
-  SELECT timestamptz '8000-01-01 UTC' + (hashtextextended($1, 0) & 131071) * interval '48 hours'
-$body$;
-CREATE FUNCTION "postbox".queue_note_failure(consumer text, lane uuid, id bigint)
-RETURNS void
-LANGUAGE sql
-AS $body$
-  INSERT INTO "postbox".queue_outage AS o (consumer, event_type, lanes, lane, id)
-  SELECT $1, left(e.event_type, 255), ARRAY[$2], $2, $3
-  FROM "postbox".queue e
-  WHERE e.consumer = $1 AND e.lane = $2 AND e.id = $3
-    AND (e.attempts <= 1 OR EXISTS (
-      SELECT
-      FROM "postbox".queue_outage w
-      WHERE w.consumer = $1 AND w.event_type = left(e.event_type, 255) AND w.since IS NOT NULL))
-  ON CONFLICT ON CONSTRAINT queue_outage_pkey DO UPDATE
-  SET lanes = CASE WHEN o.since IS NULL THEN array_remove(o.lanes, $2) || $2 ELSE o.lanes END,
-    since = coalesce(o.since, CASE WHEN cardinality(array_remove(o.lanes, $2)) >= 15 THEN now() END),
-    lane = $2,
-    id = $3,
-    failed_at = now(),
-    probe = nullif(o.probe, $2)
-$body$;
-CREATE FUNCTION "postbox".queue_note_success(consumer text, event_types text[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  has_waited boolean;
-BEGIN
-  SELECT bool_or(o.since IS NOT NULL) INTO has_waited
-  FROM "postbox".queue_outage o
-  WHERE o.consumer = consumer AND o.event_type = ANY (event_types);
-
-  IF has_waited IS NULL THEN
-    RETURN;
-  END IF;
-
-  PERFORM "postbox".queue_lock_counter(consumer);
-
-  DELETE FROM "postbox".queue_outage o
-  WHERE o.consumer = consumer AND o.event_type = ANY (event_types);
-
-  IF has_waited THEN
-    PERFORM "postbox".queue_review_outages(consumer);
-    PERFORM pg_notify('postbox_queue', consumer);
-  END IF;
-END $body$;
-CREATE FUNCTION "postbox".queue_park(event "postbox".queue)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  parked_at timestamptz;
-BEGIN
-  -- A day has room for a wait of 1,000 days.
-  SELECT "postbox".queue_parked_at(o.event_type) + greatest(clock_timestamp() - o.since, '0') / 1000 INTO parked_at
-  FROM "postbox".queue_outage o
-  WHERE o.consumer = event.consumer AND o.event_type = left(event.event_type, 255)
-    AND o.since IS NOT NULL
-    AND o.probe IS DISTINCT FROM event.lane;
-
-  IF NOT FOUND THEN
-    RETURN false;
-  END IF;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = parked_at + CASE WHEN event.retry_at IS NULL THEN interval '0' ELSE interval '24 hours' END
-  WHERE l.consumer = event.consumer AND l.lane = event.lane;
-
-  RETURN true;
-END $body$;
-CREATE FUNCTION "postbox".queue_probe(outage "postbox".queue_outage)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  unfailed_at timestamptz := "postbox".queue_parked_at(outage.event_type);
-  failed_at   timestamptz := unfailed_at + interval '24 hours';
-  pause       interval := least(greatest((now() - outage.since) / 10, '3 s'), '1 minute');
-  chosen      uuid;
-  is_retry    boolean := false;
-BEGIN
-  IF outage.probed_at > now() - interval '800 ms' OR (
-    SELECT coalesce(l.due_at, now()) <= now()
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = outage.consumer AND l.lane = outage.probe
-  ) THEN
-    RETURN;
-  END IF;
-
-  IF coalesce(outage.retried_at, outage.since) <= now() - pause THEN
-    SELECT l.lane INTO chosen
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = outage.consumer AND l.due_at >= failed_at AND l.due_at < failed_at + interval '24 hours'
-    ORDER BY l.due_at
-    LIMIT 1
-    FOR UPDATE SKIP LOCKED;
-
-    is_retry := FOUND;
-  END IF;
-
-  IF is_retry THEN
-    NULL;
-  ELSIF random() < 0.5 THEN
-    SELECT l.lane INTO chosen
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = outage.consumer AND l.due_at >= unfailed_at AND l.due_at < failed_at
-    ORDER BY l.due_at
-    LIMIT 1
-    FOR UPDATE SKIP LOCKED;
-  ELSE
-    SELECT l.lane INTO chosen
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = outage.consumer AND l.due_at >= unfailed_at AND l.due_at < failed_at
-    ORDER BY l.due_at DESC
-    LIMIT 1
-    FOR UPDATE SKIP LOCKED;
-  END IF;
-
-  IF chosen IS NULL THEN
-    RETURN;
-  END IF;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = now()
-  WHERE l.consumer = outage.consumer AND l.lane = chosen;
-
-  UPDATE "postbox".queue_outage o
-  SET probe = chosen, probed_at = now(), retried_at = CASE WHEN is_retry THEN now() ELSE o.retried_at END
-  WHERE o.consumer = outage.consumer AND o.event_type = outage.event_type;
-END $body$;
-CREATE FUNCTION "postbox".queue_review_outages(consumer text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  first_day constant timestamptz := '8000-01-01 UTC';
-  days_at   timestamptz := first_day;            -- the start of one type's two days
-  due_at    timestamptz;
-  outage    "postbox".queue_outage;
-  is_owed   boolean := false;
-BEGIN
-  PERFORM
-  FROM "postbox".queue_counter c
-  WHERE c.consumer = consumer
-    AND EXISTS (SELECT FROM "postbox".queue_outage o WHERE o.consumer = consumer)
-  FOR UPDATE SKIP LOCKED;
-
-  IF FOUND THEN
-    DELETE FROM "postbox".queue_outage o
-    WHERE o.consumer = consumer AND o.failed_at < now() - interval '10 minutes';
-
-    FOR outage IN
-      SELECT o.*
-      FROM "postbox".queue_outage o
-      WHERE o.consumer = consumer AND o.since IS NOT NULL
-    LOOP
-      PERFORM "postbox".queue_probe(outage);
-    END LOOP;
-  END IF;
-
-  LOOP
-    SELECT l.due_at INTO due_at
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at >= days_at AND l.due_at < '8999-01-01'
-    ORDER BY l.due_at
-    LIMIT 1;
-    EXIT WHEN NOT FOUND;
-
-    days_at := date_bin('48 hours', due_at, first_day);
-
-    PERFORM
-    FROM "postbox".queue_outage o
-    WHERE o.consumer = consumer AND o.since IS NOT NULL AND "postbox".queue_parked_at(o.event_type) = days_at;
-
-    is_owed := is_owed OR NOT FOUND OR due_at < days_at + interval '24 hours';
-
-    IF NOT FOUND THEN
-      UPDATE "postbox".queue_lane
-      SET due_at = now()
-      WHERE ctid = ANY (ARRAY(
-        SELECT l.ctid
-        FROM "postbox".queue_lane l
-        WHERE l.consumer = consumer AND l.due_at >= days_at AND l.due_at < days_at + interval '48 hours'
-        ORDER BY l.due_at
-        LIMIT 5000
-        FOR UPDATE SKIP LOCKED));
-    END IF;
-
-    days_at := days_at + interval '48 hours';
-  END LOOP;
-
-  RETURN is_owed;
-END $body$;
-CREATE FUNCTION "postbox".queue_wake(consumer text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  rests_at timestamptz;
-  is_owed  boolean := "postbox".queue_review_outages(consumer);
-BEGIN
-  FOR rests_at IN
-    SELECT r.rests_at
-    FROM "postbox".queue_resting(consumer) r
-    WHERE NOT "postbox".queue_may_rest(consumer, r.event_type, r.schema_version)
-  LOOP
-    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
-    UPDATE "postbox".queue_lane
-    SET due_at = now()
-    WHERE ctid = ANY (ARRAY(
-      SELECT l.ctid
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = consumer AND l.due_at BETWEEN rests_at AND rests_at
-      ORDER BY l.due_at
-      LIMIT 1000
-      FOR UPDATE SKIP LOCKED));
-  END LOOP;
-
-  RETURN FOUND OR is_owed;
-END $body$;
 CREATE FUNCTION "postbox".queue_postpone(lease uuid, event text, seconds double precision)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -8903,62 +7160,6 @@ BEGIN
   END LOOP;
 
   RETURN false;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".begin_lease(lease text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  address tid;
-  refuses boolean;
-  time_ms integer;
-  setting text;
-BEGIN
-  UPDATE "postbox".queue_lease s
-  SET state = CASE WHEN s.refuses_commit THEN 'done' ELSE 'started' END,
-    ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
-    started_by = pg_current_xact_id()
-  WHERE s.id = lease::uuid AND s.state = 'open'
-  RETURNING s.ctid, s.refuses_commit, date_part('epoch', s.retry_at - s.taken_at) * 1000 INTO address, refuses, time_ms;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'lease % has ended', lease
-      USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
-  END IF;
-
-  -- SERIALIZABLE handlers would abort each other if finish_lease() read an index that this function writes. It
-  -- therefore gets the row's address.
-  setting := set_config('postbox.lease_row', address::text, true);
-
-  -- A handler's role and search path end with its transaction. The worker changes the role back, because the handler's may
-  -- be unable to call finish_lease().
-  setting := set_config('postbox.role', current_setting('role'), true)
-    || set_config('postbox.search_path', current_setting('search_path'), true);
-
-  -- The server ends the transaction if its worker cannot; see frozen.sql. A shorter limit stays as it is.
-  IF time_ms IS NOT NULL THEN
-    FOREACH setting IN ARRAY '{idle_in_transaction_session_timeout, statement_timeout}'::text[] LOOP
-      IF current_setting(setting) = '0' OR current_setting(setting)::interval > time_ms * interval '1 ms' THEN
-        setting := set_config(setting, time_ms::text, true);
-      END IF;
-    END LOOP;
-  END IF;
-
-  -- A running statement would not notice that its worker has closed the connection, or has stopped reading the result. Some
-  -- systems refuse these settings.
-  IF strpos(version(), '-linux-') > 0 THEN
-    setting := set_config('client_connection_check_interval', '1000', true) || CASE
-      WHEN time_ms > 0 AND current_setting('tcp_user_timeout') = '0' THEN set_config('tcp_user_timeout', time_ms::text, true)
-    END;
-  END IF;
-
-  -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
-  IF refuses THEN
-    setting := set_config('postbox.lease_done', lease, true);
-    EXECUTE
-      $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT "postbox".queue_refuse_commit()$guard$;
-  END IF;
-  RETURN true;
 END $body$;
 CREATE OR REPLACE FUNCTION "postbox".finish_lease(lease text)
 RETURNS boolean
@@ -9102,84 +7303,6 @@ BEGIN
   PERFORM "postbox".queue_wake(consumer);
   RETURN due_from;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_lease_heads(
-  policy       "postbox".queue_consumer,
-  worker       uuid,
-  types        jsonb,
-  max          integer,
-  due_from     timestamptz,
-  OUT events   text[],
-  OUT has_more boolean
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  addresses tid[];
-  lanes     uuid[];
-  heads     bigint[];
-  leases    uuid[];
-  ordinary  bigint;
-BEGIN
-  SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
-  INTO addresses, lanes, heads, leases
-  FROM (
-    SELECT l.ctid, l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-    ORDER BY l.due_at
-    LIMIT max
-    FOR NO KEY UPDATE SKIP LOCKED) due;
-
-  IF addresses IS NULL THEN
-    events := '{}';
-    has_more := false;
-    RETURN;
-  END IF;
-
-  -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
-  SELECT count(*), bool_or(e.has_next), array_agg(e.object)
-  INTO ordinary, has_more, events
-  FROM generate_series(1, cardinality(lanes)) n
-  CROSS JOIN LATERAL (
-    SELECT
-      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
-        AS object,
-      (SELECT true
-       FROM "postbox".queue later
-       WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
-       ORDER BY later.id
-       LIMIT 1) IS TRUE AS has_next
-    FROM "postbox".queue e,
-      LATERAL (
-        SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
-          e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
-          policy.refuses_commit AS refuses_commit) fields
-    WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
-      AND e.state IN ('new', 'suspect')
-      AND e.last_outcome IS DISTINCT FROM 'abandoned'
-      AND (types @> to_jsonb(e.event_type)) IS NOT FALSE
-      AND coalesce(octet_length(e.payload), 0) <= 16777216 / cardinality(lanes)
-    ORDER BY e.id
-    LIMIT 1) e;
-
-  IF ordinary < cardinality(lanes) THEN
-    events := NULL;
-    RETURN;
-  END IF;
-
-  INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, expires_at, retry_at)
-  SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker, policy.refuses_commit,
-    clock_timestamp() + policy.lease_ms * interval '1 ms',
-    (SELECT now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
-     FROM "postbox".queue_worker w
-     WHERE w.consumer = policy.consumer AND w.id = worker)
-  FROM generate_series(1, cardinality(lanes)) n;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (addresses);
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_settle(consumer text)
 RETURNS void
 LANGUAGE plpgsql
@@ -9205,6 +7328,1183 @@ AS $body$
     OR t.code = $2 AND current_setting(t.setting, true) <> '0'
   LIMIT 1
 $body$;
+CREATE FUNCTION "postbox".declare_worker(consumer text, options text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  IF "postbox".queue_parse_options(options) -> 'worker' IS NULL THEN
+    RAISE EXCEPTION 'the options must have the key worker'
+      USING ERRCODE = 'PB012', HINT = 'In a migration, call declare_consumer() instead.';
+  END IF;
+
+  PERFORM "postbox".declare_consumer(consumer, options);
+END $body$;
+
+-- The types that the consumers know are old.
+INSERT INTO "postbox".queue_type (event_type, first_at)
+SELECT known.name, 'epoch'
+FROM (
+  SELECT jsonb_array_elements_text(c.event_types::jsonb) COLLATE "C"
+  FROM "postbox".queue_consumer c
+  UNION
+  SELECT i.event_type
+  FROM "postbox".queue_ignored i
+  WHERE i.ignored_at > now() - interval '1 day'
+) known (name)
+ON CONFLICT DO NOTHING;
+
+-- Nothing has recorded whether newer events have overtaken those that have stepped aside.
+UPDATE "postbox".queue e
+SET last_outcome = 'overtaken'
+WHERE e.state = 'aside';
+
+-- A value that only workers have set gives way to the latest one from SQL or a file, or else to the default. So do ten
+-- attempts, which were the default.
+WITH reset AS (
+  SELECT c.consumer, jsonb_object_agg(setting.key, coalesce(shared.value, setting.value)) AS policy
+  FROM "postbox".queue_consumer c
+  CROSS JOIN jsonb_each('{"attempts_max": 300, "backoff_ms": 1000, "backoff_max_ms": 300000, "dead_blocks": true}') setting
+  LEFT JOIN LATERAL (
+    SELECT d.options::jsonb -> setting.key AS value
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = c.consumer AND d.kind <> 'worker' AND d.lapsed_us IS NULL AND d.options::jsonb -> setting.key IS NOT NULL
+    ORDER BY d.declared_us DESC
+    LIMIT 1
+  ) shared ON true
+  WHERE setting.key = 'attempts_max' AND c.attempts_max = 10 OR EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = c.consumer AND d.kind = 'worker' AND d.options::jsonb -> setting.key = to_jsonb(c) -> setting.key)
+  GROUP BY c.consumer)
+UPDATE "postbox".queue_consumer c
+SET (attempts_max, backoff_ms, backoff_max_ms, dead_blocks) = (
+  SELECT p.attempts_max, p.backoff_ms, p.backoff_max_ms, p.dead_blocks
+  FROM jsonb_populate_record(c, r.policy) p)
+FROM reset r
+WHERE r.consumer = c.consumer;
+
+-- The roles that use the queue get the new tables, and also the new functions on a server that withholds those.
+DO $body$
+DECLARE
+  queue   regclass := pg_typeof(NULL::"postbox".queue)::text;
+  tables  text := concat_ws(', ',
+    pg_typeof(NULL::"postbox".queue_type), pg_typeof(NULL::"postbox".queue_future), pg_typeof(NULL::"postbox".queue_outage));
+  granted record;
+BEGIN
+  FOR granted IN
+    SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
+      CASE a.privilege_type WHEN 'SELECT' THEN 'SELECT' ELSE 'SELECT, INSERT, UPDATE, DELETE' END AS privileges
+    FROM pg_catalog.pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
+  LOOP
+    EXECUTE format('GRANT %s ON %s TO %s', granted.privileges, tables, granted.role);
+  END LOOP;
+
+  FOR granted IN
+    SELECT added.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    FROM pg_catalog.pg_class c
+    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proname IN (
+      'declare_worker', 'queue_wants', 'queue_is_new_type', 'queue_note_kept', 'queue_drop_kept', 'queue_inherit',
+      'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
+      'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
+      'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
+      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages',
+      'queue_open_lanes')
+    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
+    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
+    WHERE c.oid = queue AND added.proacl IS NOT NULL
+  LOOP
+    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', granted.routine, granted.role);
+  END LOOP;
+END $body$;
+$step$;
+END IF;
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, '2f101f62f0c556d7', 7);
+END IF;
+END $postbox$;
+DO $postbox$ BEGIN
+IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 11) THEN
+IF ARRAY[
+  'column queue_consumer.paused_until', 'column queue_consumer.pause_reason', 'column queue_consumer.is_ordered',
+  'column queue_consumer.regroup_from', 'column queue_consumer.split_into', 'column queue_worker.delivered_at',
+  'column queue_type.consumers', 'column queue_future.published_at', 'column queue_lease.is_repeat',
+  'column queue.published_at', 'column queue.is_backfill', 'column queue.is_repeat',
+  'column queue.aggregate_lane', 'column queue_counter.first_applied_at', 'column queue_counter.caught_up_us',
+  'column queue_unhandled.inherit_through', 'column queue_unhandled.inherited_lane', 'column queue_unhandled.inherited_id'
+] <@ ARRAY(
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
+-- The step has run, and only its record is missing.
+INSERT INTO "postbox".queue_counter AS n (consumer, first_applied_at)
+SELECT r.consumer, now()
+FROM "postbox".queue_receiver r
+WHERE r.received > (SELECT count(*) FROM "postbox".queue e WHERE e.consumer = r.consumer)
+ON CONFLICT (consumer) DO UPDATE
+SET first_applied_at = excluded.first_applied_at;
+ELSE
+EXECUTE $step$
+-- compatible-from: 7
+-- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
+-- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
+-- rebuilt. A run until empty waits for the stream.
+
+-- Each worker's call reads this table first, so it waits here before it has locked another.
+ALTER TABLE "postbox".queue_consumer
+  ADD COLUMN paused_until timestamptz,
+  ADD COLUMN pause_reason text,
+  ADD COLUMN is_ordered   boolean NOT NULL DEFAULT true,
+  ADD COLUMN regroup_from uuid,
+  ADD COLUMN split_into   text;
+
+ALTER TABLE "postbox".queue_worker
+  ADD COLUMN delivered_at timestamptz;
+
+ALTER TABLE "postbox".queue_type
+  ADD COLUMN consumers text;
+
+ALTER TABLE "postbox".queue_future
+  ADD COLUMN published_at timestamptz;
+
+CREATE INDEX queue_future_lane ON "postbox".queue_future (event_type, lane, id);
+
+ALTER TABLE "postbox".queue_lease
+  ADD COLUMN is_repeat boolean NOT NULL DEFAULT false;
+
+ALTER TABLE "postbox".queue
+  ADD COLUMN published_at   timestamptz,
+  ADD COLUMN is_backfill    boolean NOT NULL DEFAULT false,
+  ADD COLUMN is_repeat      boolean NOT NULL DEFAULT false,
+  ADD COLUMN aggregate_lane uuid;
+
+ALTER TABLE "postbox".queue_counter
+  ADD COLUMN first_applied_at timestamptz,
+  ADD COLUMN caught_up_us     bigint;
+
+ALTER TABLE "postbox".queue_unhandled
+  ADD COLUMN inherit_through bigint,
+  ADD COLUMN inherited_lane  uuid,
+  ADD COLUMN inherited_id    bigint;
+
+COMMENT ON TABLE "postbox".queue_outage IS
+  'postbox: always empty; only release 0.7.0 reads it.';
+
+DROP FUNCTION IF EXISTS "postbox".queue_parked_at;
+DROP FUNCTION IF EXISTS "postbox".queue_note_failure;
+DROP FUNCTION IF EXISTS "postbox".queue_note_success;
+DROP FUNCTION IF EXISTS "postbox".queue_park;
+DROP FUNCTION IF EXISTS "postbox".queue_probe;
+DROP FUNCTION IF EXISTS "postbox".queue_review_outages;
+DROP FUNCTION IF EXISTS "postbox".queue_inherit;
+DROP FUNCTION IF EXISTS "postbox".queue_covers;
+
+-- This function gets two more parameters, which have defaults.
+DROP FUNCTION IF EXISTS "postbox".queue_store;
+
+CREATE FUNCTION "postbox".join_queue(consumer text, options text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  PERFORM "postbox".declare_worker(consumer, ('{"order": "arrival"}' || "postbox".queue_parse_options(options))::text);
+END $body$;
+CREATE FUNCTION "postbox".queue_inspect_stream(
+  moment             timestamptz,
+  OUT has_other_sink boolean,
+  OUT is_behind      boolean,
+  OUT has_relay      boolean,
+  OUT is_paused      boolean,
+  OUT is_failing     boolean
+)
+LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, pg_temp
+SET jit = off
+AS $body$
+BEGIN
+  IF to_regclass($name$"postbox".lease$name$) IS NULL THEN
+    RETURN;
+  END IF;
+
+  -- A relay that prints, or that also fills queues in other databases, still serves the subscribers.
+  SELECT bool_or(l.named AND l.destinations::jsonb #>> '{reports,-1,destination}' !~ '^(queue|stdout)'),
+    bool_and(l.owner IS NOT NULL AND l.until > now()),
+    bool_or(l.error IS NOT NULL)
+  INTO has_other_sink, has_relay, is_failing
+  FROM "postbox".lease l
+  WHERE l.stream = 'main';
+
+  IF moment IS NULL THEN
+    RETURN;
+  ELSIF has_relay IS NULL THEN
+    has_relay := false;
+    is_behind := EXISTS (SELECT FROM "postbox".outbox o WHERE greatest(o.created_at, o.available_at) <= moment);
+    RETURN;
+  END IF;
+
+  SELECT bool_or(statement_timestamp() - g.oldest_pending <= moment) INTO is_behind
+  FROM "postbox".lag g
+  WHERE g.stream = 'main';
+
+  SELECT a.verb = 'pause' INTO is_paused
+  FROM "postbox".act a
+  WHERE a.stream = 'main' AND a.verb IN ('pause', 'resume')
+  ORDER BY a.id DESC
+  LIMIT 1;
+EXCEPTION
+  -- Tables that the owner may not read, or that lack these columns, belong to somebody else or to an older outbox.
+  WHEN insufficient_privilege OR undefined_table OR undefined_column THEN
+    RETURN;
+END $body$;
+CREATE FUNCTION "postbox".queue_await_events(consumer text, worker uuid, OUT must_wait boolean, OUT obstacle text)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own      record;
+  origin   record;
+  stream   record;
+  receiver record;
+BEGIN
+  must_wait := false;
+
+  -- A worker of release 0.7.0 would take an obstacle for success.
+  SELECT now() - w.started_at AS age, w.started_at, w.delivered_at, c.is_subscribed,
+    c.is_paused OR c.paused_until > now() AS is_paused
+  INTO own
+  FROM "postbox".queue_worker w
+  JOIN "postbox".queue_consumer c ON c.consumer = consumer
+  JOIN "postbox".queue_declaration d ON d.consumer = consumer AND d.declarer = worker
+  WHERE w.consumer = consumer AND w.id = worker AND d.options::jsonb -> 'order' IS NOT NULL;
+
+  -- An old name stores no declaration.
+  IF NOT FOUND AND NOT EXISTS (SELECT FROM "postbox".queue_consumer c WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL) THEN
+    RETURN;
+  END IF;
+
+  SELECT m.text INTO obstacle
+  FROM "postbox".queue_mistakes(consumer, NULL) m
+  WHERE m.code IN ('copy', 'moved', 'old_name', 'waits', 'other_sink')
+  LIMIT 1;
+
+  IF obstacle IS NOT NULL OR own.is_paused THEN
+    must_wait := (obstacle IS NOT NULL AND own.age < interval '4 s') IS TRUE;
+    obstacle := CASE WHEN NOT must_wait THEN obstacle END;
+    RETURN;
+  END IF;
+
+  SELECT bool_or(d.options::jsonb -> 'streams' @> '"main"') AS has_stream,
+    bool_or(d.options::jsonb -> 'broker' IS NOT NULL) AS has_receiver
+  INTO origin
+  FROM "postbox".queue_declaration d
+  WHERE d.consumer = consumer AND d.kind = 'file' AND d.live_until_us > extract(epoch FROM now()) * 1000000;
+
+  IF own.delivered_at IS NULL THEN
+    stream := "postbox".queue_inspect_stream(CASE WHEN own.is_subscribed OR origin.has_stream THEN own.started_at END);
+
+    IF stream.is_behind THEN
+      obstacle := format('consumer %s cannot get the events that wait in the outbox, because ', "postbox".queue_quote(consumer))
+        || CASE
+          WHEN stream.is_paused THEN 'stream main is paused; hint: run `postbox resume main`'
+          WHEN NOT stream.has_relay AND own.age > interval '10 s' THEN
+            'no relay runs; hint: start this program with `postbox run -- COMMAND`, or run `postbox relay` beside it'
+          WHEN stream.is_failing AND own.age > interval '1 minute' THEN 'stream main fails; hint: `postbox status` says why'
+        END;
+      must_wait := obstacle IS NULL;
+      RETURN;
+    END IF;
+
+    own.delivered_at := clock_timestamp();
+
+    UPDATE "postbox".queue_worker w
+    SET delivered_at = own.delivered_at
+    WHERE w.consumer = consumer AND w.id = worker;
+  END IF;
+
+  IF origin.has_receiver THEN
+    SELECT r.error, n.caught_up_us INTO receiver
+    FROM "postbox".queue_receiver r
+    LEFT JOIN "postbox".queue_counter n ON n.consumer = r.consumer
+    WHERE r.consumer = consumer;
+
+    must_wait := (receiver.caught_up_us > extract(epoch FROM own.delivered_at) * 1000000) IS NOT TRUE;
+
+    IF must_wait AND receiver.error IS NOT NULL AND own.age > interval '1 minute' THEN
+      obstacle := format('the receiver of consumer %s cannot read its broker: %s', "postbox".queue_quote(consumer), receiver.error);
+      must_wait := false;
+    END IF;
+  END IF;
+END $body$;
+CREATE FUNCTION "postbox".queue_begin_inheritance(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own_ids_from constant bigint := 100000000000;
+
+  declared_at timestamptz := coalesce("postbox".queue_first_declared(consumer), now());
+  newest      bigint;
+BEGIN
+  PERFORM
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.is_subscribed
+    AND "postbox".queue_latest_option(consumer, 'relay') ->> 'order' IS DISTINCT FROM 'sequence';
+
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+
+  SELECT max(f.id) INTO newest
+  FROM "postbox".queue_future f;
+
+  IF newest IS NULL THEN
+    RETURN;
+  END IF;
+
+  -- Release 0.7.0 has numbered a consumer's events from 1.
+  UPDATE "postbox".queue_receiver r
+  SET last_id = r.last_id + own_ids_from
+  WHERE r.consumer = consumer AND r.last_id < own_ids_from;
+
+  IF FOUND THEN
+    UPDATE "postbox".queue e
+    SET id = e.id + own_ids_from
+    WHERE e.consumer = consumer;
+
+    UPDATE "postbox".queue_lane l
+    SET head = l.head + own_ids_from
+    WHERE l.consumer = consumer;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  INSERT INTO "postbox".queue_unhandled AS u (consumer, event_type, aside_at, inherit_through)
+  SELECT consumer, t.event_type, now(), newest
+  FROM "postbox".queue_type t
+  WHERE t.first_at > declared_at - interval '1 hour'
+  ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
+  SET aside_at = coalesce(u.aside_at, now()), inherit_through = newest;
+END $body$;
+CREATE FUNCTION "postbox".queue_inherit_events(consumer text, event_ids uuid[])
+RETURNS bigint
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_hashjoin = off
+SET enable_mergejoin = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  patterns   text[];                             -- for LIKE; null for all topics
+  is_ordered boolean;
+  fresh      uuid[];
+BEGIN
+  SELECT array_agg(translate(regexp_replace(topic, '[%_\\]', '\\\&', 'g'), '*>', '%%')) INTO patterns
+  FROM "postbox".queue_declaration d,
+    jsonb_array_elements_text(
+      CASE d.options::jsonb -> 'topics' WHEN 'null' THEN '["*"]' ELSE d.options::jsonb -> 'topics' END) topic
+  WHERE d.consumer = consumer;
+
+  SELECT c.is_ordered INTO is_ordered
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  WITH accepted AS (
+    INSERT INTO "postbox".inbox AS i (event_id, consumer, digest)
+    SELECT f.event_id, consumer, f.digest
+    FROM "postbox".queue_future f
+    WHERE f.event_id = ANY (event_ids) AND (patterns IS NULL OR f.topic LIKE ANY (patterns))
+    ORDER BY f.event_id
+    ON CONFLICT DO NOTHING
+    RETURNING i.event_id)
+  SELECT array_agg(a.event_id) INTO fresh
+  FROM accepted a;
+
+  INSERT INTO "postbox".queue (
+    consumer, id, event_id, lane, aggregate_lane, state, is_raw, error, topic, event_type, aggregate_type, aggregate_id,
+    aggregate_seq, schema_version, content_type, headers, payload, digest, published_at)
+  SELECT
+    consumer, f.id, f.event_id,
+    CASE WHEN is_ordered THEN f.lane ELSE f.event_id END,
+    CASE WHEN NOT is_ordered THEN nullif(f.lane, f.event_id) END,
+    'aside', false, 'its type is new, so it is kept for a handler', f.topic, f.event_type, f.aggregate_type, f.aggregate_id,
+    f.aggregate_seq, f.schema_version, f.content_type, f.headers, f.payload, f.digest, coalesce(f.published_at, f.stored_at)
+  FROM "postbox".queue_future f
+  WHERE f.event_id = ANY (fresh);
+
+  RETURN coalesce(cardinality(fresh), 0);
+END $body$;
+CREATE FUNCTION "postbox".queue_inherit_page(consumer text, types text[])
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
+
+  room      integer := 2000;
+  inherited bigint := 0;
+  pending   record;
+  page      record;
+BEGIN
+  PERFORM
+  FROM "postbox".queue_unhandled u
+  WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL AND (u.event_type = ANY (types)) IS NOT FALSE;
+
+  IF NOT FOUND THEN
+    RETURN true;
+  END IF;
+
+  -- The stream goes first.
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN false;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  FOR pending IN
+    SELECT u.ctid, u.event_type, u.inherit_through, u.inherited_lane, u.inherited_id
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL AND (u.event_type = ANY (types)) IS NOT FALSE
+  LOOP
+    SELECT count(*)::integer AS size,
+      array_agg(f.event_id) FILTER (WHERE f.id <= pending.inherit_through) AS event_ids,
+      array_agg(f.lane) AS lanes,
+      array_agg(f.id) AS ids
+    INTO page
+    FROM (
+      SELECT f.event_id, f.lane, f.id
+      FROM "postbox".queue_future f
+      WHERE f.event_type = pending.event_type COLLATE "C"
+        AND (f.lane, f.id) > (coalesce(pending.inherited_lane, first_lane), coalesce(pending.inherited_id, 0))
+      ORDER BY f.lane, f.id
+      LIMIT room) f;
+
+    inherited := inherited + "postbox".queue_inherit_events(consumer, page.event_ids);
+    room := room - page.size;
+
+    UPDATE "postbox".queue_unhandled u
+    SET inherit_through = CASE WHEN room = 0 THEN u.inherit_through END,
+      inherited_lane = CASE WHEN room = 0 THEN page.lanes[page.size] END,
+      inherited_id = CASE WHEN room = 0 THEN page.ids[page.size] END
+    WHERE u.ctid = pending.ctid;
+
+    EXIT WHEN room = 0;
+  END LOOP;
+
+  UPDATE "postbox".queue_receiver r
+  SET received = r.received + inherited
+  WHERE r.consumer = consumer;
+
+  -- A worker would take an empty reply for an empty queue, and wait.
+  PERFORM pg_notify('postbox_queue', consumer)
+  WHERE room = 0;
+
+  RETURN room > 0;
+END $body$;
+CREATE FUNCTION "postbox".queue_count_shared(consumer text, older text)
+RETURNS bigint
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own_topics   jsonb := nullif("postbox".queue_latest_option(consumer, 'topics'), 'null');
+  other_topics jsonb := nullif("postbox".queue_latest_option(older, 'topics'), 'null');
+BEGIN
+  IF "postbox".queue_latest_option(consumer, 'broker') = "postbox".queue_latest_option(older, 'broker')
+    AND (own_topics || other_topics)::text !~ '[*>]'
+    AND NOT EXISTS (
+      SELECT
+      FROM jsonb_array_elements(own_topics) topic
+      WHERE other_topics @> topic)
+  THEN
+    RETURN 0;
+  END IF;
+
+  -- No list can have the type `*`, so only a consumer of all types wants it.
+  RETURN (
+    SELECT count(DISTINCT name)
+    FROM "postbox".queue_consumer c, jsonb_array_elements_text(coalesce(c.event_types, '[]')::jsonb || '["*"]') name
+    WHERE c.consumer IN (consumer, older) AND "postbox".queue_wants(consumer, name) AND "postbox".queue_wants(older, name));
+END $body$;
+CREATE FUNCTION "postbox".queue_choose_order(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  chosen text;
+BEGIN
+  -- A file's sequence order is among the keys that only a relay reads.
+  SELECT latest.value INTO chosen
+  FROM (
+    SELECT DISTINCT ON (d.kind)
+      d.kind,
+      coalesce(d.options::jsonb ->> 'order', nullif(d.options::jsonb #>> '{relay,order}', 'arrival')) AS value
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND (d.kind IN ('file', 'worker') OR d.options::jsonb -> 'order' IS NOT NULL)
+    ORDER BY d.kind, d.declared_us DESC) latest
+  WHERE latest.value IS NOT NULL
+  ORDER BY array_position('{file, sql, worker}', latest.kind)
+  LIMIT 1;
+
+  UPDATE "postbox".queue_consumer c
+  SET is_ordered = NOT c.is_ordered, regroup_from = '00000000-0000-0000-0000-000000000000'
+  WHERE c.consumer = consumer AND c.is_ordered <> (chosen IS DISTINCT FROM 'none');
+END $body$;
+CREATE FUNCTION "postbox".queue_regroup(consumer text, is_ordered boolean, first_lane uuid)
+RETURNS uuid
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  events_max constant integer := 2000;
+
+  lanes     uuid[];
+  ids       bigint[];
+  targets   uuid[];
+  touched   uuid[];
+  is_leased boolean;
+  opened    record;
+BEGIN
+  SELECT array_agg(page.lane), array_agg(page.id), array_agg(page.target) INTO lanes, ids, targets
+  FROM (
+    SELECT e.lane, e.id, CASE WHEN is_ordered THEN e.aggregate_lane ELSE e.event_id END AS target
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.lane >= first_lane
+      AND CASE WHEN is_ordered THEN e.aggregate_lane IS NOT NULL ELSE e.lane <> e.event_id AND e.state <> 'early' END
+    ORDER BY e.lane, e.id
+    LIMIT events_max) page;
+
+  IF lanes IS NULL THEN
+    RETURN NULL;
+  END IF;
+
+  touched := ARRAY(SELECT DISTINCT unnest(lanes || targets) ORDER BY 1);
+
+  SELECT bool_or((
+    SELECT l.due_at IS NULL
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = this
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE))
+  INTO is_leased
+  FROM unnest(touched) this;
+
+  IF is_leased THEN
+    RETURN first_lane;
+  END IF;
+
+  -- Without order, no event is late.
+  WITH moved AS (
+    UPDATE "postbox".queue e
+    SET lane = CASE WHEN is_ordered THEN e.aggregate_lane ELSE e.event_id END,
+      aggregate_lane = CASE WHEN NOT is_ordered THEN e.lane END,
+      last_outcome = CASE WHEN e.state = 'aside' THEN nullif(e.last_outcome, 'overtaken') ELSE e.last_outcome END
+    WHERE e.ctid = ANY (ARRAY(
+      SELECT (SELECT k.ctid FROM "postbox".queue k WHERE k.consumer = consumer AND k.lane = lanes[n] AND k.id = ids[n])
+      FROM generate_series(1, cardinality(ids)) n))
+    RETURNING e.lane, e.id, e.state)
+  SELECT array_agg(first.lane) AS lanes, array_agg(first.id) AS heads INTO opened
+  FROM (
+    SELECT m.lane, min(m.id) AS id
+    FROM moved m
+    WHERE m.state IN ('new', 'suspect', 'dead')
+    GROUP BY m.lane
+    ORDER BY m.lane) first;
+
+  PERFORM "postbox".queue_open_lanes(consumer, opened.lanes, opened.heads);
+  PERFORM "postbox".queue_advance(consumer, touched);
+  PERFORM pg_notify('postbox_queue', consumer);
+
+  RETURN CASE WHEN cardinality(ids) = events_max THEN lanes[events_max] END;
+END $body$;
+CREATE FUNCTION "postbox".queue_pause(lease uuid, seconds double precision, reason text)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET lock_timeout = '5s'
+AS $body$
+DECLARE
+  ends_at timestamptz := clock_timestamp() + seconds * interval '1 s';
+  paused  text;
+BEGIN
+  UPDATE "postbox".queue_consumer c
+  SET paused_until = ends_at, pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
+  WHERE (c.paused_until < ends_at) IS NOT FALSE AND c.consumer = (
+    SELECT s.consumer
+    FROM "postbox".queue_lease s
+    WHERE s.id = lease AND s.state = 'open')
+  RETURNING c.consumer INTO paused;
+
+  -- The other workers then return the leases that they have taken ahead.
+  IF FOUND THEN
+    PERFORM pg_notify('postbox_queue', paused);
+  END IF;
+END $body$;
+CREATE FUNCTION "postbox".pause_consumer(lease uuid, seconds double precision, reason text)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  IF (seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'seconds is %, but must be 0 to 2592000 (30 days)', seconds
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  PERFORM "postbox".queue_pause(lease, seconds, reason);
+  RETURN "postbox".defer(lease, 0, reason);
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".subscribe(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_column
+BEGIN
+  -- `main` is the name of the stream, and commands take either kind of name.
+  IF subscribe.consumer IS NULL
+    OR subscribe.consumer ~ '^$|^\s|\s$|[[:cntrl:]]'
+    OR subscribe.consumer = 'main'
+    OR octet_length(subscribe.consumer) > 100
+  THEN
+    RAISE EXCEPTION 'consumer is %, but must be a name of 1 to 100 bytes other than main',
+      quote_nullable(left(subscribe.consumer, 200))
+      USING ERRCODE = 'PB012', HINT = 'Use the name that the worker uses, without spaces around it.';
+  END IF;
+
+  -- The lower ids are for inherited events.
+  INSERT INTO "postbox".queue_receiver (consumer, last_id)
+  VALUES (subscribe.consumer, 100000000000)
+  ON CONFLICT DO NOTHING;
+
+  INSERT INTO "postbox".queue_consumer AS c
+    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
+  VALUES (subscribe.consumer, 300, 1000, 300000, 5000, true, 'whole', true, true)
+  ON CONFLICT (consumer) DO UPDATE
+  SET is_subscribed = true
+  WHERE c.is_subscribed IS NOT TRUE;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_check_option(key text, value jsonb)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  -- The ranges are those of the configuration file.
+  lowest   bigint := CASE key WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
+  highest  bigint := CASE key
+    WHEN 'attempts_max' THEN 1000000
+    WHEN 'backoff_ms' THEN 86400000
+    WHEN 'backoff_max_ms' THEN 2592000000
+    WHEN 'lease_ms' THEN 3600000
+    WHEN 'timeout_ms' THEN 2000000000
+  END;
+  expected text;
+  is_valid boolean := false;
+  pattern  text;
+BEGIN
+  IF highest IS NOT NULL THEN
+    expected := format('a whole number from %s to %s', lowest, highest);
+    is_valid := substring(value::text FROM '^[0-9]{1,10}$')::bigint BETWEEN lowest AND highest;
+  ELSIF key = 'dead_blocks' THEN
+    expected := 'true or false';
+    is_valid := jsonb_typeof(value) = 'boolean';
+  ELSIF key = 'rate' THEN
+    expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
+    is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
+  ELSIF key = 'order' THEN
+    expected := 'arrival or none';
+    is_valid := value::text IN ('"arrival"', '"none"', 'null');
+  ELSIF key IN ('worker', 'process') THEN
+    expected := 'a UUID';
+    is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
+  ELSIF key IN ('event_types', 'topics') THEN
+    expected := 'null, or an array of 1 to 1000 full names of up to 255 characters';
+    is_valid := jsonb_typeof(value) = 'null';
+
+    -- A pattern would match no event type, and so drop the events that it was meant for.
+    IF jsonb_typeof(value) = 'array' THEN
+      SELECT count(*) <= 1000 AND bool_and(
+        jsonb_typeof(item) = 'string'
+        AND length(name) BETWEEN 1 AND 255
+        AND name !~ '^[[:space:]]|[[:space:]]$'
+        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$')),
+        min(name) FILTER (WHERE key <> 'topics' AND name ~ '[*]|[#]$|(^|[.])>$')
+      INTO is_valid, pattern
+      FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
+    END IF;
+  ELSE
+    RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
+      USING ERRCODE = 'PB012',
+      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, rate or order.';
+  END IF;
+
+  IF pattern IS NOT NULL THEN
+    RAISE EXCEPTION 'event_types must be full names, but % is a pattern', quote_literal(left(pattern, 200))
+      USING ERRCODE = 'PB012', HINT = 'List each event type, or leave the key out to get all types.';
+  ELSIF is_valid IS NOT TRUE THEN
+    RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
+      USING ERRCODE = 'PB012';
+  END IF;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb := "postbox".queue_parse_options(options);
+  worker   uuid := given ->> 'worker';
+  shared   jsonb := CASE WHEN worker IS NULL THEN given END;
+  new_name text;
+  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  IF worker IS NOT NULL AND given -> 'lease_ms' IS NOT NULL THEN
+    RAISE EXCEPTION 'a worker cannot set lease_ms, which holds for the whole consumer'
+      USING ERRCODE = 'PB012', HINT = 'Declare it without the key worker.';
+  END IF;
+
+  SELECT c.renamed_to INTO new_name
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- An old replica must still start. It gets no events.
+  IF new_name IS NOT NULL THEN
+    RAISE WARNING 'consumer % was %', consumer,
+      CASE new_name WHEN consumer THEN 'moved to another database' ELSE 'renamed to ' || new_name END;
+    RETURN;
+  END IF;
+
+  IF NOT FOUND OR NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    PERFORM "postbox".subscribe(consumer);
+  END IF;
+
+  UPDATE "postbox".queue_consumer c
+  SET revision = c.revision + 1,
+    attempts_max = coalesce((shared -> 'attempts_max')::integer, c.attempts_max),
+    backoff_ms = coalesce((shared -> 'backoff_ms')::bigint, c.backoff_ms),
+    backoff_max_ms = coalesce((shared -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
+    lease_ms = coalesce((shared -> 'lease_ms')::bigint, c.lease_ms),
+    dead_blocks = coalesce((shared -> 'dead_blocks')::boolean, c.dead_blocks),
+    rate = CASE WHEN shared -> 'rate' IS NULL THEN c.rate ELSE shared ->> 'rate' END,
+    may_replace = CASE WHEN worker IS NOT NULL THEN c.may_replace END,
+    event_types = (
+      SELECT jsonb_agg(DISTINCT name)
+      FROM jsonb_array_elements_text(
+        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
+  WHERE c.consumer = consumer;
+
+  -- A worker has 15 seconds for its first heartbeat.
+  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
+    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
+  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
+  SET options = excluded.options,
+    declared_us = excluded.declared_us,
+    live_until_us = excluded.live_until_us,
+    replaced_us = NULL,
+    lapsed_us = NULL;
+
+  PERFORM "postbox".queue_choose_order(consumer);
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_serve(
+  consumer        text,
+  worker          uuid,
+  name            text,
+  concurrency     integer,
+  held            text,
+  max             integer,
+  batch           integer,
+  is_strict       boolean,
+  needs_heartbeat boolean,
+  OUT events      text,
+  OUT lease_ms    bigint,
+  OUT wait_ms     integer,
+  OUT seen_at     timestamptz,
+  OUT is_revised  boolean
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+SET lock_timeout = '5s'
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  stored   record;
+  policy   "postbox".queue_consumer;
+  due_from timestamptz;
+  ended    tid[];
+  heads    record;
+  leased   text[];
+  allowed  record;
+BEGIN
+  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.rate, w.event_types::jsonb AS types,
+    w.refused IS NOT NULL OR EXISTS (
+      SELECT
+      FROM "postbox".queue_unhandled u
+      WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
+    ) AS needs_care
+  INTO stored
+  FROM "postbox".queue_consumer c
+  LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  IF needs_heartbeat AND stored.seen_at IS NULL THEN
+    RETURN;
+  END IF;
+
+  policy := stored.policy;
+  policy.refuses_commit := policy.refuses_commit OR is_strict;
+  policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
+  policy.rate := coalesce(stored.rate, policy.rate);
+  lease_ms := policy.lease_ms;
+  seen_at := stored.seen_at;
+  is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
+
+  -- A new consumer may have got events that must return first.
+  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
+    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
+    stored.needs_care := true;
+  END IF;
+
+  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
+  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
+    due_from := stored.due_from;
+    ended := ARRAY(
+      SELECT s.ctid
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
+      ORDER BY s.ended_at
+      FOR UPDATE SKIP LOCKED);
+
+    IF ended <> '{}' THEN
+      PERFORM "postbox".queue_close(consumer, ended);
+    END IF;
+  ELSE
+    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
+    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
+    PERFORM "postbox".queue_drop_kept(consumer);
+
+    IF seen_at IS NULL THEN
+      policy.rate := ("postbox".queue_policy(consumer, worker)).rate;
+    END IF;
+  END IF;
+
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF policy.rate IS NOT NULL AND max > 0 AND NOT policy.is_paused THEN
+    allowed := "postbox".queue_allowance(consumer, policy.rate);
+    max := least(max, allowed.events, concurrency - (SELECT count(*) FROM json_object_keys(held::json)));
+
+    leased := CASE
+      WHEN max > 0 THEN
+        "postbox".queue_lease_due(policy, worker, concurrency, held, max, least(batch, allowed.events / max), due_from)
+      ELSE '{}'
+    END;
+    PERFORM "postbox".queue_spend(consumer, policy.rate, cardinality(leased));
+
+    IF cardinality(leased) = allowed.events THEN
+      wait_ms := allowed.wait_ms;
+    ELSIF max > 0 AND leased = '{}' THEN
+      wait_ms := "postbox".queue_wait(consumer, held, due_from);
+    END IF;
+  ELSIF max > 0 AND NOT policy.is_paused THEN
+    IF batch = 1 AND NOT stored.needs_care AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
+      heads := "postbox".queue_lease_heads(
+        policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
+      leased := heads.events;
+
+      IF cardinality(leased) < max AND NOT heads.has_more THEN
+        wait_ms := "postbox".queue_wait(consumer, held, due_from);
+      END IF;
+    END IF;
+
+    IF leased IS NULL THEN
+      leased := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
+
+      IF leased = '{}' THEN
+        wait_ms := "postbox".queue_wait(consumer, held, due_from);
+      END IF;
+    END IF;
+  END IF;
+
+  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
+  IF random() * 500 < coalesce(cardinality(leased), 0) + 1 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  events := concat('[', array_to_string(leased, ','), ']');
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".is_drained(consumer text)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+  SELECT c.is_paused
+    OR (c.paused_until > now()) IS TRUE
+    OR c.regroup_from IS NULL
+    AND (
+      SELECT l.due_at
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = $1 AND l.due_at <= now() + interval '100 ms'
+      ORDER BY l.due_at
+      LIMIT 1) IS NULL
+    AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = $1
+        AND (s.state NOT IN ('open', 'started') OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = $1
+$body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_store(
+  consumer        text,
+  term            text,
+  messages        integer,
+  event_ids       uuid[],
+  lanes           uuid[],
+  states          text[],
+  errors          text[],
+  topics          text[],
+  event_types     text[],
+  aggregate_types text[],
+  aggregate_ids   text[],
+  aggregate_seqs  bigint[],
+  schema_versions integer[],
+  content_types   text[],
+  headers         json[],
+  payloads        bytea[],
+  digests         bigint[],
+  published_us    bigint[]  DEFAULT NULL,
+  repeats         boolean[] DEFAULT NULL
+)
+RETURNS integer
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  total           integer := cardinality(event_ids);
+  receiver        tid;
+  last_id         bigint;
+  own             record;
+  aggregate_lanes uuid[];                        -- null unless each event gets a lane of its own
+  fresh           uuid[];
+  is_duplicate    boolean[];                     -- for each event; null if all are fresh
+  this            uuid;
+  late            integer;
+  past_ids        bigint[] := nullif(current_setting('postbox.past_ids', true), '');
+BEGIN
+  -- The commit must be durable, because the broker forgets these messages after it.
+  IF current_setting('synchronous_commit') = 'off' THEN
+    PERFORM set_config('synchronous_commit', 'on', true);
+  END IF;
+
+  SELECT r.ctid, r.last_id INTO receiver, last_id
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
+  FOR UPDATE;
+  IF NOT FOUND THEN
+    RETURN NULL;
+  END IF;
+
+  -- A rename or a change of the order may have committed while this call waited for the lock.
+  SELECT c.renamed_to, c.is_ordered INTO own
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  IF own.renamed_to IS NOT NULL THEN
+    RETURN NULL;
+  ELSIF NOT own.is_ordered AND 'early' <> ALL (states) THEN
+    aggregate_lanes := lanes;
+    lanes := event_ids;
+  END IF;
+
+  fresh := "postbox".queue_accept(consumer, event_ids, digests);
+
+  -- An event that was ignored is no duplicate if the consumer wants its type now.
+  IF cardinality(fresh) < total THEN
+    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
+      SELECT m.event_id
+      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
+      JOIN "postbox".queue_consumer c ON c.consumer = consumer
+      WHERE m.state NOT IN ('ignored', 'aside') AND (
+        c.event_types IS NULL
+        OR c.event_types::jsonb @> to_jsonb(m.event_type)
+        OR (SELECT "postbox".queue_wants_all(consumer, true)))
+      EXCEPT
+      SELECT unnest(fresh)));
+
+    -- Another rebuild may have queued a repeat meanwhile. The ORDER BY selects the index.
+    IF true = ANY (repeats) THEN
+      fresh := fresh || ARRAY(
+        SELECT m.event_id
+        FROM unnest(event_ids, repeats) m (event_id, is_repeat)
+        WHERE m.is_repeat AND (
+          SELECT e.event_id
+          FROM "postbox".queue e
+          WHERE e.consumer = consumer AND e.last_outcome = 'past' AND e.event_id BETWEEN m.event_id AND m.event_id
+          ORDER BY e.event_id
+          LIMIT 1) IS NULL
+        EXCEPT
+        SELECT unnest(fresh));
+    END IF;
+
+    is_duplicate := ARRAY(
+      SELECT event_ids[n] NOT IN (SELECT unnest(fresh))
+      FROM generate_series(1, total) n);
+
+    -- A stream may send a batch again to a consumer that has meanwhile inherited a part of it.
+    FOR late IN
+      SELECT m.n
+      FROM (
+        SELECT n, max(n) FILTER (WHERE is_duplicate[n] AND states[n] = 'new') OVER (PARTITION BY lanes[n]) AS received
+        FROM generate_series(1, total) n
+        WHERE term IS NULL AND past_ids IS NULL) m
+      WHERE m.n < m.received AND NOT is_duplicate[m.n] AND states[m.n] = 'new'
+        AND "postbox".queue_wants(consumer, event_types[m.n])
+    LOOP
+      states[late] := 'skipped';
+      errors[late] := 'the event is late, because the consumer had already received a newer one of its aggregate; hint: retry '
+        || 'it if the handler accepts that order, and discard it otherwise';
+    END LOOP;
+  END IF;
+
+  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
+  IF 'ignored' = ANY (states) THEN
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    SELECT consumer, event_ids[n], left(event_types[n], 255)
+    FROM generate_series(1, total) n
+    WHERE states[n] = 'ignored'
+      AND is_duplicate[n] IS NOT TRUE
+      AND event_types[n] <> 'postbox.heartbeat'
+      AND strpos(headers[n]::text, '"dead-attempts":') = 0
+    ON CONFLICT DO NOTHING;
+  END IF;
+
+  -- Subscripts cost less than an unnest() for each array. They take constant time only in a generic plan.
+  WITH stored AS (
+    INSERT INTO "postbox".queue AS e (
+      consumer, id, event_id, lane, state, is_raw,
+      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
+      schema_version, content_type, headers, payload, digest, last_outcome,
+      published_at, is_backfill, is_repeat, aggregate_lane)
+    SELECT
+      consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
+      replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
+      errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
+      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
+      CASE WHEN past_ids IS NOT NULL THEN 'past' END,
+      timestamptz 'epoch' + published_us[n] * interval '1 us', past_ids IS NOT NULL, repeats[n] IS TRUE,
+      nullif(aggregate_lanes[n], event_ids[n])
+    FROM generate_series(1, total) n
+    WHERE states[n] <> 'ignored' AND is_duplicate[n] IS NOT TRUE
+    RETURNING e.lane, e.id, e.state)
+  -- The lanes are locked last, because workers skip or wait for them until the commit. New ids lower no head, so this is all
+  -- that queue_open_lanes() would do. A call would add a fifth to the cost of a lone event.
+  INSERT INTO "postbox".queue_lane (consumer, lane, head)
+  SELECT consumer, first.lane, first.id
+  FROM (
+    SELECT s.lane, min(s.id) AS id
+    FROM stored s
+    WHERE s.state IN ('new', 'dead') AND past_ids IS NULL
+    GROUP BY s.lane
+    ORDER BY s.lane
+    OFFSET 0) first
+  WHERE (
+    SELECT l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = first.lane
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE) IS NULL;
+
+  IF past_ids IS NOT NULL THEN
+    PERFORM "postbox".queue_open_lanes(consumer, array_agg(first.lane), array_agg(first.id))
+    FROM (
+      SELECT lanes[n] AS lane, min(past_ids[n]) AS id
+      FROM generate_series(1, total) n
+      WHERE states[n] IN ('new', 'dead') AND is_duplicate[n] IS NOT TRUE
+      GROUP BY 1
+      ORDER BY 1) first;
+  END IF;
+
+  last_id := last_id + total;
+
+  -- An early event enters its lane at once if no lower number is missing.
+  IF 'early' = ANY (states) THEN
+    FOR this IN
+      SELECT DISTINCT m.lane
+      FROM unnest(lanes, states) m (lane, state)
+      WHERE m.state = 'early'
+      ORDER BY 1
+    LOOP
+      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
+    END LOOP;
+  END IF;
+
+  IF 'aside' = ANY (states) THEN
+    PERFORM "postbox".queue_note_kept(consumer, ARRAY(
+      SELECT event_types[n]
+      FROM generate_series(1, total) n
+      WHERE states[n] = 'aside'));
+  END IF;
+
+  UPDATE "postbox".queue_receiver r
+  SET last_id = last_id,
+    received = r.received + cardinality(fresh),
+    duplicates = r.duplicates + messages - cardinality(fresh)
+  WHERE r.ctid = receiver;
+
+  PERFORM pg_notify('postbox_queue', consumer)
+  WHERE cardinality(fresh) > 0;
+
+  RETURN cardinality(fresh);
+END $body$;
 CREATE OR REPLACE PROCEDURE "postbox".fail_lease(
   lease         text,
   kind          text,
@@ -9228,7 +8528,7 @@ BEGIN
   -- The commit of end_lease() flushes this transaction too.
   SET LOCAL synchronous_commit = off;
 
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
     RAISE EXCEPTION 'the kind % is unknown', quote_nullable(kind)
       USING ERRCODE = 'PB012';
 
@@ -9262,6 +8562,11 @@ BEGIN
       delay := 0;
     END IF;
 
+  ELSIF kind = 'pause' THEN
+    outcome := 'deferred';
+    delay := 0;
+    PERFORM "postbox".queue_pause(lease::uuid, least(greatest(seconds, 0), 2592000), reason);
+
   ELSIF kind = 'permanent' THEN
     outcome := 'dead';
 
@@ -9285,6 +8590,1355 @@ BEGIN
   reason := coalesce(left(reason, 3700) || '; ' || note, reason, note);
   CALL "postbox".end_lease(lease, outcome, reason, delay);
 END $body$;
+CREATE OR REPLACE FUNCTION "postbox".begin_lease(lease text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  address tid;
+  refuses boolean;
+  repeats boolean;
+  time_ms integer;
+  setting text;
+BEGIN
+  UPDATE "postbox".queue_lease s
+  SET state = CASE WHEN s.refuses_commit THEN 'done' ELSE 'started' END,
+    ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
+    started_by = pg_current_xact_id()
+  WHERE s.id = lease::uuid AND s.state = 'open'
+  RETURNING s.ctid, s.refuses_commit, s.is_repeat, date_part('epoch', s.retry_at - s.taken_at) * 1000
+  INTO address, refuses, repeats, time_ms;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'lease % has ended', lease
+      USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
+  END IF;
+
+  -- SERIALIZABLE handlers would abort each other if finish_lease() read an index that this function writes. It
+  -- therefore gets the row's address.
+  setting := set_config('postbox.lease_row', address::text, true);
+
+  -- For publish().
+  IF repeats THEN
+    setting := set_config('postbox.is_repeat', 'on', true);
+  END IF;
+
+  -- A handler's role and search path end with its transaction. The worker changes the role back, because the handler's may
+  -- be unable to call finish_lease().
+  setting := set_config('postbox.role', current_setting('role'), true)
+    || set_config('postbox.search_path', current_setting('search_path'), true);
+
+  -- The server ends the transaction if its worker cannot; see frozen.sql. A shorter limit stays as it is.
+  IF time_ms IS NOT NULL THEN
+    FOREACH setting IN ARRAY '{idle_in_transaction_session_timeout, statement_timeout}'::text[] LOOP
+      IF current_setting(setting) = '0' OR current_setting(setting)::interval > time_ms * interval '1 ms' THEN
+        setting := set_config(setting, time_ms::text, true);
+      END IF;
+    END LOOP;
+  END IF;
+
+  -- A running statement would not notice that its worker has closed the connection, or has stopped reading the result. Some
+  -- systems refuse these settings.
+  IF strpos(version(), '-linux-') > 0 THEN
+    setting := set_config('client_connection_check_interval', '1000', true) || CASE
+      WHEN time_ms > 0 AND current_setting('tcp_user_timeout') = '0' THEN set_config('tcp_user_timeout', time_ms::text, true)
+    END;
+  END IF;
+
+  -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
+  IF refuses THEN
+    setting := set_config('postbox.lease_done', lease, true);
+    EXECUTE
+      $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT "postbox".queue_refuse_commit()$guard$;
+  END IF;
+  RETURN true;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_lease_heads(
+  policy       "postbox".queue_consumer,
+  worker       uuid,
+  types        jsonb,
+  max          integer,
+  due_from     timestamptz,
+  OUT events   text[],
+  OUT has_more boolean
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  addresses tid[];
+  lanes     uuid[];
+  heads     bigint[];
+  leases    uuid[];
+  ordinary  bigint;
+  repeats   integer[];                           -- the places of the lanes that begin with a repeat
+BEGIN
+  SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
+  INTO addresses, lanes, heads, leases
+  FROM (
+    SELECT l.ctid, l.lane, l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+    ORDER BY l.due_at
+    LIMIT max
+    FOR NO KEY UPDATE SKIP LOCKED) due;
+
+  IF addresses IS NULL THEN
+    events := '{}';
+    has_more := false;
+    RETURN;
+  END IF;
+
+  -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
+  SELECT count(*), bool_or(e.has_next), array_agg(e.object), array_agg(n) FILTER (WHERE e.is_repeat)
+  INTO ordinary, has_more, events, repeats
+  FROM generate_series(1, cardinality(lanes)) n
+  CROSS JOIN LATERAL (
+    SELECT e.is_repeat,
+      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
+        AS object,
+      (SELECT true
+       FROM "postbox".queue later
+       WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
+       ORDER BY later.id
+       LIMIT 1) IS TRUE AS has_next
+    FROM "postbox".queue e,
+      LATERAL (
+        SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
+          e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
+          coalesce(e.published_at, e.received_at) AS published_at, e.is_backfill, e.is_repeat,
+          policy.refuses_commit AS refuses_commit) fields
+    WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
+      AND e.state IN ('new', 'suspect')
+      AND e.last_outcome IS DISTINCT FROM 'abandoned'
+      AND (types @> to_jsonb(e.event_type)) IS NOT FALSE
+      AND coalesce(octet_length(e.payload), 0) <= 16777216 / cardinality(lanes)
+    ORDER BY e.id
+    LIMIT 1) e;
+
+  IF ordinary < cardinality(lanes) THEN
+    events := NULL;
+    RETURN;
+  END IF;
+
+  INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_repeat, expires_at, retry_at)
+  SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker, policy.refuses_commit,
+    (n = ANY (repeats)) IS TRUE,
+    clock_timestamp() + policy.lease_ms * interval '1 ms',
+    (SELECT now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
+     FROM "postbox".queue_worker w
+     WHERE w.consumer = policy.consumer AND w.id = worker)
+  FROM generate_series(1, cardinality(lanes)) n;
+
+  UPDATE "postbox".queue_lane l
+  SET due_at = NULL
+  WHERE l.ctid = ANY (addresses);
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_prepare_worker(
+  policy    "postbox".queue_consumer,
+  worker    uuid,
+  max       integer,
+  OUT types jsonb,
+  OUT late  text[]
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  SELECT w.event_types, ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at))
+  INTO types, late
+  FROM "postbox".queue_worker w
+  WHERE w.consumer = policy.consumer AND w.id = worker AND w.revision = policy.revision;
+
+  IF NOT FOUND THEN
+    types := "postbox".queue_types_of(policy.consumer, worker);
+    PERFORM "postbox".queue_find_aside(policy.consumer);
+
+    UPDATE "postbox".queue_worker w
+    SET event_types = types, revision = policy.revision
+    WHERE w.consumer = policy.consumer AND w.id = worker
+    RETURNING ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, types, w.started_at)) INTO late;
+  END IF;
+
+  IF late = '{}' THEN
+    RETURN;
+  ELSIF "postbox".queue_inherit_page(policy.consumer, late) THEN
+    PERFORM "postbox".queue_return(policy.consumer, late, max);
+  ELSE
+    late := NULL;
+  END IF;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
+  policy      "postbox".queue_consumer,
+  worker      uuid,
+  concurrency integer,
+  held        text,
+  max         integer,
+  batch       integer,
+  due_from    timestamptz
+)
+RETURNS text[]
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  this      record;                              -- the current lane
+  event     "postbox".queue;
+  events    text[] := '{}';
+  bytes     bigint := 0;
+  leased    tid[] := '{}';                       -- the lanes of all new leases
+  is_unused boolean := true;                     -- `this` is in no lease yet
+  is_last   boolean := false;                    -- this call takes no further lease
+  has_trial boolean;                             -- the worker has a recent trial
+  busy      integer;                             -- the number of leases in `held`
+  prepared  record;
+  types     jsonb;                               -- see queue_prepare_worker()
+  late      text[];
+  refused   jsonb;                               -- see resting.sql
+  limit_at  timestamptz;                         -- see frozen.sql
+  others    text[] := '{}';                      -- the versions that are left for other workers
+  passes    integer := 500;                      -- how many more events this call may pass over
+  is_passed boolean;
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  due CURSOR FOR
+    SELECT l.ctid, l.lane, l.head, l.due_at
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+      AND l.ctid <> ALL (leased)
+      AND (others = '{}' OR (
+        SELECT e.schema_version || ' ' || e.event_type = ANY (others)
+        FROM "postbox".queue e
+        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+        ORDER BY e.id
+        LIMIT 1) IS NOT TRUE)
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
+BEGIN
+  prepared := "postbox".queue_prepare_worker(policy, worker, max);
+  types := CASE WHEN policy.event_types IS NOT NULL THEN prepared.types END;
+  late := prepared.late;
+
+  IF late IS NULL THEN
+    RETURN events;
+  END IF;
+
+  OPEN due;
+  FETCH due INTO this;
+  IF NOT FOUND THEN
+    CLOSE due;
+    RETURN events;
+  END IF;
+
+  SELECT w.refused, now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
+  INTO refused, limit_at
+  FROM "postbox".queue_worker w
+  WHERE w.consumer = policy.consumer AND w.id = worker;
+
+  FOR taken IN 0..max - 1 LOOP
+    DECLARE
+      lease    uuid;
+      room     integer := batch;                 -- how many more events fit into this lease
+      runs     integer := 0;                     -- the number of lanes in this lease
+      is_trial boolean := false;
+      repeats  boolean;                          -- whether this lease's events are repeats
+      lanes    uuid[];
+      firsts   bigint[];
+      lasts    bigint[];
+    BEGIN
+      <<filling>>
+      WHILE room > 0 LOOP
+        IF NOT is_unused THEN
+          FETCH due INTO this;
+          is_last := NOT FOUND;
+          EXIT WHEN is_last;
+        END IF;
+        is_unused := false;
+        is_passed := false;
+
+        IF late <> '{}' THEN
+          PERFORM "postbox".queue_return_lane(policy.consumer, this.lane, late);
+
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM "postbox".queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+        END IF;
+
+        FOR event IN
+          SELECT e.*
+          FROM "postbox".queue e
+          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
+            AND e.state IN ('new', 'suspect', 'dead')
+          ORDER BY e.id
+          LIMIT room
+        LOOP
+          EXIT WHEN event.state = 'dead';
+
+          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> ''
+            OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
+          EXIT WHEN is_passed;
+
+          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone. Repeats
+          -- do not share a transaction with first deliveries.
+          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
+          IF is_last OR runs > 0 AND (event.state = 'suspect' OR event.is_repeat <> repeats) THEN
+            is_unused := this.lane IS DISTINCT FROM lanes[runs];
+            EXIT filling;
+          END IF;
+
+          -- This event needs a trial.
+          IF event.last_outcome = 'abandoned' THEN
+            IF busy IS NULL THEN
+              SELECT count(*), bool_or((
+                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
+                FROM "postbox".queue_lease s
+                WHERE s.id = h.id::uuid AND s.state = 'open'))
+              INTO busy, has_trial
+              FROM json_object_keys(held::json) h (id);
+            END IF;
+            CONTINUE filling WHEN has_trial;
+
+            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
+            is_last := busy + taken >= concurrency;
+            EXIT filling WHEN is_last;
+            is_trial := true;
+            has_trial := true;
+          END IF;
+
+          IF this.lane IS DISTINCT FROM lanes[runs] THEN
+            runs := runs + 1;
+            lanes[runs] := this.lane;
+            firsts[runs] := event.id;
+            leased := array_append(leased, this.ctid);
+            lease := coalesce(lease, gen_random_uuid());
+          END IF;
+          lasts[runs] := event.id;
+          repeats := event.is_repeat;
+          bytes := bytes + coalesce(octet_length(event.payload), 0);
+
+          events := array_append(events, json_build_object(
+            'lease', lease,
+            'event_id', event.event_id,
+            'event_type', event.event_type,
+            'aggregate_type', event.aggregate_type,
+            'aggregate_id', event.aggregate_id,
+            'aggregate_seq', event.aggregate_seq::text,
+            'schema_version', event.schema_version,
+            'content_type', event.content_type,
+            'headers', event.headers::text,
+            'payload', encode(event.payload, 'hex'),
+            'topic', event.topic,
+            'attempts', event.attempts,
+            'received_at', event.received_at,
+            'published_at', coalesce(event.published_at, event.received_at),
+            'is_backfill', event.is_backfill,
+            'is_repeat', event.is_repeat,
+            'refuses_commit', policy.refuses_commit)::text);
+
+          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+          EXIT WHEN room = 0;
+        END LOOP;
+
+        CONTINUE WHEN this.lane = lanes[runs];
+
+        IF is_passed IS NOT TRUE THEN
+          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
+          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
+        ELSIF passes = 0 THEN
+          -- The worker would take an empty reply for an empty queue, and wait.
+          PERFORM pg_notify('postbox_queue', policy.consumer);
+          is_last := true;
+          EXIT;
+        ELSIF "postbox".queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
+          passes := passes - 1;
+
+          -- Go on with the lane's next event.
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM "postbox".queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+          is_unused := (this.due_at <= now()) IS TRUE;
+        ELSE
+          passes := passes - 1;
+          others := others || (event.schema_version || ' ' || event.event_type);
+
+          -- A new cursor leaves the lanes of that version alone.
+          CLOSE due;
+          OPEN due;
+        END IF;
+      END LOOP;
+
+      IF runs > 0 THEN
+        INSERT INTO "postbox".queue_lease (
+          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, is_repeat, retry_at, expires_at)
+        VALUES (
+          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial, repeats, limit_at,
+          clock_timestamp() + policy.lease_ms * interval '1 ms');
+      END IF;
+    END;
+    EXIT WHEN is_last;
+  END LOOP;
+  CLOSE due;
+
+  UPDATE "postbox".queue_lane l
+  SET due_at = NULL
+  WHERE l.ctid = ANY (leased);
+
+  RETURN events;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".set_consumer(consumer text, options text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given     jsonb := "postbox".queue_parse_options(options);
+  types     jsonb := given -> 'event_types';
+  missing   jsonb := given;                      -- what the existing declarations cannot express
+  list      record;
+  is_enough boolean;
+  discarded bigint := 0;
+  now_us    bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  IF given = '{}' OR given - 'event_types' - 'topics' <> '{}' OR 'null' IN (types, given -> 'topics') THEN
+    RAISE EXCEPTION 'the options must have a list in event_types or topics, and no other key'
+      USING ERRCODE = 'PB012', HINT = 'declare_consumer() sets the policy, and can ask for all types or topics.';
+  END IF;
+
+  PERFORM
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.renamed_to IS NULL
+  FOR UPDATE;
+
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(left(consumer, 200))
+      USING ERRCODE = 'PB011', HINT = 'In a migration that also runs on new databases, call declare_consumer() first.';
+  END IF;
+
+  FOR list IN SELECT * FROM jsonb_each(given) LOOP
+    UPDATE "postbox".queue_declaration d
+    SET options = jsonb_set(d.options::jsonb, ARRAY[list.key], (
+      SELECT coalesce(jsonb_agg(name), '[]')
+      FROM jsonb_array_elements(list.value) name
+      WHERE d.options::jsonb -> list.key = 'null' OR d.options::jsonb -> list.key @> name))
+    WHERE d.consumer = consumer AND (d.options::jsonb -> list.key IS NOT NULL OR d.replaced_us IS NOT NULL);
+
+    -- A declaration in SQL outlasts every later file, so none is added if the others already give this list.
+    SELECT jsonb_agg(name) @> list.value
+      AND (bool_or(d.kind IN ('worker', 'sql') AND name IS NOT NULL)
+        OR NOT bool_or(d.kind IN ('file', 'option') AND d.options::jsonb -> list.key IS NULL))
+    INTO is_enough
+    FROM "postbox".queue_declaration d
+    LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
+    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (list.key = 'event_types' OR d.replaced_us IS NULL);
+
+    missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
+  END LOOP;
+
+  -- The routes of an earlier file would still bring events under these topics.
+  UPDATE "postbox".queue_declaration d
+  SET options = d.options::jsonb - 'routes'
+  WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration other
+    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL AND other.lapsed_us IS NULL);
+
+  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
+  WHERE missing <> '{}';
+
+  UPDATE "postbox".queue_consumer c
+  SET revision = c.revision + 1, event_types = coalesce(types::text, c.event_types)
+  WHERE c.consumer = consumer;
+
+  IF types IS NOT NULL THEN
+    -- Workers wait for this lock until the caller commits, so it is taken only if necessary.
+    PERFORM "postbox".queue_lock_counter(consumer)
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
+
+    -- The kept events of new types stay.
+    UPDATE "postbox".queue e
+    SET state = 'discarded', error = 'its type was removed from the consumer', discarded_by = NULL
+    WHERE e.consumer = consumer AND e.state = 'aside' AND e.retry_at IS NOT NULL AND NOT types @> to_jsonb(e.event_type);
+    GET DIAGNOSTICS discarded = ROW_COUNT;
+
+    DELETE FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type) AND u.inherit_through IS NULL AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type = u.event_type);
+  END IF;
+
+  INSERT INTO "postbox".queue_operation (verb, consumer, selection, events, who)
+  VALUES ('set', consumer, given, discarded, current_user);
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_mistakes(consumer text, worker uuid)
+RETURNS TABLE (code text, subject text, text text)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  name   text := "postbox".queue_quote(consumer);
+  own    record;
+  outbox record;
+  kept   jsonb;
+BEGIN
+  IF "postbox".queue_is_copy() THEN
+    code := 'copy';
+    subject := '';
+    text := format(
+      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  SELECT w.started_at, c.is_subscribed, c.renamed_to, c.may_replace, c.event_types::jsonb AS types INTO own
+  FROM "postbox".queue_consumer c
+  LEFT JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker
+  WHERE c.consumer = consumer;
+
+  -- The relay and the other workers of a deploy start at about the same time as this worker.
+  IF own.started_at > now() - interval '4 s' THEN
+    RETURN;
+  END IF;
+
+  IF own.renamed_to = consumer THEN
+    code := 'moved';
+    subject := '';
+    text := format(
+      'consumer %s was moved to another database, so this worker gets no events; hint: run the worker on that database', name);
+    RETURN NEXT;
+    RETURN;
+  ELSIF own.renamed_to IS NOT NULL THEN
+    code := 'old_name';
+    subject := own.renamed_to;
+    text := format(
+      'consumer %1$s was renamed to %2$s, so this worker gets no events; hint: deploy the new name, or after a rollback run '
+        || '`postbox consumers rename %2$s %1$s`',
+      name, "postbox".queue_quote(own.renamed_to));
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  IF own.may_replace IS NOT NULL THEN
+    code := 'waits';
+
+    -- In a split, the command must name all consumers that wait.
+    SELECT string_agg("postbox".queue_quote(c.consumer), ' ' ORDER BY c.consumer) INTO subject
+    FROM "postbox".queue_consumer c
+    WHERE c.may_replace = own.may_replace AND (c.is_subscribed IS NOT FALSE OR c.consumer = consumer);
+
+    SELECT nullif(d.options::jsonb -> 'event_types', 'null') INTO kept
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = own.may_replace AND d.kind <> 'sql' AND d.options::jsonb -> 'event_types' IS NOT NULL
+    ORDER BY d.declared_us DESC
+    LIMIT 1;
+
+    -- The old name stays if its latest release has given a type to this consumer, and has kept another.
+    IF NOT own.types @> kept AND EXISTS (
+      SELECT
+      FROM jsonb_array_elements_text(own.types) moved
+      WHERE NOT kept @> to_jsonb(moved) AND "postbox".queue_wants(own.may_replace, moved)
+    ) THEN
+      subject := "postbox".queue_quote(own.may_replace) || ' ' || subject;
+    END IF;
+
+    subject := "postbox".queue_quote(own.may_replace) || ' ' || subject;
+    text := format(
+      'consumer %1$s is new and waits, because it shares an event type with %2$s; hint: if it has taken over handlers of '
+        || '%2$s, run `postbox consumers rename %3$s`, whose new names must be all that have handlers of %2$s now; if it is '
+        || 'another consumer, run `postbox consumers add %1$s`; a migration answers the same in every new database with '
+        || '`SELECT %4$s.declare_consumer(%5$L)`',
+      name, "postbox".queue_quote(own.may_replace), subject, $name$"postbox"$name$, consumer);
+    RETURN NEXT;
+  END IF;
+
+  -- A configuration file names the source of a consumer that has not subscribed.
+  IF own.is_subscribed IS NOT TRUE THEN
+    RETURN;
+  END IF;
+
+  subject := '';
+
+  IF ("postbox".queue_inspect_stream(NULL)).has_other_sink AND NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    code := 'other_sink';
+    text := format(
+      'consumer %1$s gets no events, because stream main delivers only to another sink; hint: set sink = "queue" under '
+        || '[stream.main] and move the other sink to a second stream, and the relay also delivers the events that %1$s has '
+        || 'missed; or add a table [receive.%1$s] that reads the broker',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  SELECT * INTO outbox
+  FROM "postbox".queue_outbox_faults();
+
+  -- A relay or a receiver that has this consumer in its configuration renews a declaration.
+  IF outbox.lacks_relay IS NOT FALSE AND NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer
+      AND d.kind IN ('file', 'option')
+      AND d.live_until_us > extract(epoch FROM now()) * 1000000
+  ) THEN
+    code := 'no_relay';
+    text := format(
+      'no relay runs, so consumer %s gets no new events; hint: start this program with `postbox run -- COMMAND`, or run '
+        || '`postbox relay` beside it',
+      name);
+    RETURN NEXT;
+  END IF;
+
+  IF outbox.lacks_commit_order THEN
+    code := 'commit_order';
+    text := format(
+      'commit order is off, so consumer %s may get an aggregate''s events in the wrong order if a transaction publishes '
+        || 'before it updates its row; hint: run `postbox setup`',
+      name);
+    RETURN NEXT;
+  END IF;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_may_replace(consumer text, older text)
+RETURNS boolean
+LANGUAGE sql STABLE
+AS $body$
+  WITH beside AS (
+    SELECT other.options::jsonb -> 'event_types' AS types
+    FROM "postbox".queue_declaration own
+    JOIN "postbox".queue_declaration other ON other.options::jsonb -> 'process' = own.options::jsonb -> 'process'
+    WHERE own.consumer = $1 AND other.consumer = $2)
+  SELECT EXISTS (
+    SELECT
+    FROM "postbox".queue_consumer c
+    WHERE c.consumer = $2 AND c.renamed_to IS NULL AND (c.is_subscribed OR "postbox".queue_first_declared($2) IS NOT NULL)
+  ) AND (NOT EXISTS (SELECT FROM beside) OR EXISTS (
+    SELECT
+    FROM "postbox".queue_consumer c, jsonb_array_elements_text(c.event_types::jsonb) name
+    WHERE c.consumer = $1 AND "postbox".queue_wants($2, name)
+      AND NOT (SELECT bool_or(b.types = 'null' OR b.types @> to_jsonb(name)) FROM beside b)))
+$body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_find_older(consumer text)
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  declared_at timestamptz := "postbox".queue_first_declared(consumer);
+  is_answered boolean;
+  is_asked    boolean;
+BEGIN
+  is_answered := EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'sql');
+
+  -- Until its lease is closed, only that lease shows that an event was applied.
+  is_asked := EXISTS (SELECT FROM "postbox".queue_consumer c WHERE c.consumer = consumer AND c.may_replace IS NOT NULL)
+    OR EXISTS (SELECT FROM "postbox".queue_counter n WHERE n.first_applied_at < declared_at)
+    OR EXISTS (SELECT FROM "postbox".queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at);
+
+  IF is_answered OR NOT is_asked THEN
+    RETURN NULL;
+  END IF;
+
+  RETURN (
+    SELECT c.consumer
+    FROM "postbox".queue_consumer c
+    CROSS JOIN "postbox".queue_first_declared(c.consumer) older (declared)
+    CROSS JOIN "postbox".queue_count_shared(consumer, c.consumer) shared (types)
+    WHERE c.consumer <> consumer
+      AND c.may_replace IS NULL
+      AND (older.declared < declared_at) IS NOT FALSE
+      AND shared.types > 0
+      AND "postbox".queue_may_replace(consumer, c.consumer)
+    ORDER BY shared.types DESC, older.declared NULLS FIRST, c.consumer
+    LIMIT 1);
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_admit(consumer text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = on
+SET enable_sort = on
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own       "postbox".queue_consumer;
+  older     text;
+  next_lane uuid;
+BEGIN
+  SELECT c.* INTO own
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  IF NOT own.is_new AND own.may_replace IS NULL AND own.regroup_from IS NULL THEN
+    RETURN true;
+  ELSIF own.may_replace IS NOT NULL AND own.may_replace = "postbox".queue_find_older(consumer) THEN
+    RETURN false;
+  END IF;
+
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE;
+
+  -- A migration can hold this lock for long. The next call then tries again.
+  SELECT c.* INTO own
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN false;
+  END IF;
+
+  -- A backfill relies on the lanes in which it has found the events.
+  next_lane := own.regroup_from;
+  IF next_lane IS NOT NULL AND NOT own.is_backfilling THEN
+    next_lane := "postbox".queue_regroup(consumer, own.is_ordered, next_lane);
+  END IF;
+
+  IF own.is_new OR own.may_replace IS NOT NULL THEN
+    older := "postbox".queue_find_older(consumer);
+  END IF;
+
+  IF own.is_new AND older IS NULL THEN
+    PERFORM "postbox".queue_begin_inheritance(consumer);
+  END IF;
+
+  UPDATE "postbox".queue_consumer c
+  SET is_new = own.is_new AND older IS NOT NULL,
+    may_replace = older,
+    regroup_from = next_lane,
+    revision = c.revision + (older IS DISTINCT FROM own.may_replace)::integer
+  WHERE c.consumer = consumer;
+
+  RETURN older IS NULL AND next_lane IS NULL;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_record(lease "postbox".queue_lease)
+RETURNS text
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  policy    "postbox".queue_consumer;
+  dead      text;                                -- the state that this consumer's dead events get
+  is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
+  reason    text;
+BEGIN
+  policy := "postbox".queue_policy(lease.consumer, lease.worker);
+  dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
+
+  -- Only the first event of each lane gets the time, because the others wait behind it. A batch also splits, or one event
+  -- could defer all of them for ever. One of its events may have a later time from queue_postpone().
+  IF lease.state = 'deferred' THEN
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      UPDATE "postbox".queue e
+      SET retry_at = greatest(lease.retry_at, CASE WHEN is_batch THEN e.retry_at END),
+        error = coalesce(lease.error, 'the handler deferred the event'),
+        last_outcome = NULL
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
+    END LOOP;
+
+    IF NOT is_batch THEN
+      RETURN NULL;
+    END IF;
+  END IF;
+
+  -- Any event of the lease may have left writes, so none of them runs again by itself.
+  IF lease.state = 'ended' THEN
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      UPDATE "postbox".queue e
+      SET state = dead,
+        attempts = e.attempts + 1,
+        last_outcome = NULL,
+        error = 'the handler ended its own transaction, so some of its writes may have stayed: '
+          || coalesce(lease.error, 'the worker stopped before the handler returned')
+          || '; hint: remove the commit or rollback, and check those writes before you retry the event'
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
+        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+        AND e.state IN ('new', 'suspect');
+    END LOOP;
+    RETURN 'failure';
+  END IF;
+
+  -- The culprit is unknown, so no attempt is used. Each event runs alone next time.
+  IF is_batch OR lease.state = 'abandoned' AND NOT lease.is_trial THEN
+    FOR run IN 1..cardinality(lease.lanes) LOOP
+      UPDATE "postbox".queue e
+      SET state = 'suspect', last_outcome = CASE WHEN lease.state = 'abandoned' AND NOT is_batch THEN lease.state END
+      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
+        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
+        AND e.state IN ('new', 'suspect');
+    END LOOP;
+    RETURN NULL;
+  END IF;
+
+  IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
+    RETURN 'unhandled';
+  END IF;
+
+  -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
+  reason := coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed');
+
+  UPDATE "postbox".queue e
+  SET attempts = e.attempts + 1,
+    error = reason,
+    history = right(concat(e.history, chr(10), json_build_object(
+      'at', (extract(epoch FROM now()) * 1000000)::bigint,
+      'attempts', e.attempts + 1,
+      'state', CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'retry' ELSE 'dead' END,
+      'error', left(split_part(reason, chr(10), 1), 300))), 8000),
+    retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
+    state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
+    last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
+  WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
+  RETURN 'failure';
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_close(consumer text, leases tid[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  lease     "postbox".queue_lease;
+  lanes     uuid[];
+  failures  integer;
+  unhandled "postbox".queue_lease[];
+  released  "postbox".queue_lease[];
+  addresses tid[];
+  has_aside boolean;
+  is_first  boolean;                             -- these are the first events that the consumer has applied
+
+  -- One element for each run of events that was applied.
+  runs       integer := 0;
+  run_leases uuid[];
+  run_times  timestamptz[];
+  run_lanes  uuid[];
+  run_firsts bigint[];
+  run_lasts  bigint[];
+BEGIN
+  IF cardinality(leases) = 0 THEN
+    RETURN;
+  END IF;
+
+  FOR lease IN
+    DELETE FROM "postbox".queue_lease s
+    WHERE s.ctid = ANY (leases)
+    RETURNING s.*
+  LOOP
+    lanes := lanes || lease.lanes;
+
+    IF lease.state = 'done' THEN
+      FOR run IN 1..cardinality(lease.lanes) LOOP
+        runs := runs + 1;
+        run_leases[runs] := lease.id;
+        run_times[runs] := lease.ended_at;
+        run_lanes[runs] := lease.lanes[run];
+        run_firsts[runs] := lease.firsts[run];
+        run_lasts[runs] := lease.lasts[run];
+      END LOOP;
+    ELSIF lease.state = 'released' THEN
+      released := released || lease;
+    ELSE
+      CASE "postbox".queue_record(lease)
+        WHEN 'failure' THEN failures := coalesce(failures, 0) + 1;
+        WHEN 'unhandled' THEN unhandled := unhandled || lease;
+        ELSE NULL;
+      END CASE;
+    END IF;
+  END LOOP;
+
+  IF runs > 0 THEN
+    -- The ORDER BY keeps the subquery apart, so each run is one range of the index, whatever the statistics say.
+    -- The lock follows a concurrent update. Only a later statement sees the row at its new address.
+    WITH applied AS (
+      SELECT n, e.ctid, e.event_id
+      FROM generate_series(1, runs) n
+      CROSS JOIN LATERAL (
+        SELECT e.ctid, e.event_id
+        FROM "postbox".queue e
+        WHERE e.consumer = consumer AND e.lane = run_lanes[n] AND e.id BETWEEN run_firsts[n] AND run_lasts[n]
+          AND e.state IN ('new', 'suspect')
+        ORDER BY e.id
+        FOR UPDATE) e),
+    recorded AS (
+      INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
+      SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
+      FROM applied a
+      GROUP BY 2, 3)
+    SELECT array_agg(a.ctid),
+      EXISTS (SELECT FROM "postbox".queue_unhandled u WHERE u.consumer = consumer),
+      NOT EXISTS (SELECT FROM "postbox".queue_counter n WHERE n.consumer = consumer AND n.first_applied_at IS NOT NULL)
+    INTO addresses, has_aside, is_first
+    FROM applied a;
+
+    DELETE FROM "postbox".queue e
+    WHERE e.ctid = ANY (addresses);
+  END IF;
+
+  -- The lanes are locked in sorted order, to avoid deadlocks.
+  IF cardinality(lanes) > 1 THEN
+    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
+  END IF;
+  PERFORM "postbox".queue_advance(consumer, lanes);
+
+  -- The leases that a pause has cut off stay ahead of the event that has paused the consumer.
+  IF released IS NOT NULL THEN
+    FOREACH lease IN ARRAY released LOOP
+      UPDATE "postbox".queue_lane l
+      SET due_at = lease.taken_at
+      WHERE l.consumer = consumer AND l.lane = ANY (lease.lanes) AND l.due_at = now()
+        AND (SELECT c.paused_until FROM "postbox".queue_consumer c WHERE c.consumer = consumer) > lease.taken_at;
+    END LOOP;
+  END IF;
+
+  IF has_aside THEN
+    FOR run IN 1..runs LOOP
+      PERFORM "postbox".queue_mark_overtaken(consumer, run_lanes[run], run_lasts[run]);
+    END LOOP;
+  END IF;
+
+  IF failures > 0 THEN
+    PERFORM "postbox".queue_count(consumer, failures, 0);
+  END IF;
+
+  IF is_first THEN
+    INSERT INTO "postbox".queue_counter AS n (consumer, first_applied_at)
+    VALUES (consumer, run_times[1])
+    ON CONFLICT ON CONSTRAINT queue_counter_pkey DO UPDATE
+    SET first_applied_at = least(n.first_applied_at, excluded.first_applied_at);
+  END IF;
+
+  IF unhandled IS NOT NULL THEN
+    FOREACH lease IN ARRAY unhandled LOOP
+      PERFORM "postbox".queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
+    END LOOP;
+  END IF;
+END $body$;
+CREATE OR REPLACE PROCEDURE "postbox".dispatch_leases(
+  consumer     text,
+  worker       text,
+  name         text,
+  concurrency  integer,
+  held         text,
+  max          integer,
+  batch        integer,
+  report       text,
+  INOUT events text DEFAULT NULL,
+  INOUT status text DEFAULT NULL
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb := coalesce(report, '{}');
+  lease    text;
+  is_lost  boolean;
+  lost     text[] := '{}';
+  drained  boolean;
+  served   record;
+  warnings jsonb;
+  paused   text;
+  awaited  record;
+  obstacle text;
+
+  -- A worker that ends when the queue is empty would never have run for five minutes.
+  skips_downtime boolean := NOT given @> '{"until_empty": true}';
+BEGIN
+  IF given #> '{with_transaction,0}' IS NOT NULL THEN
+    FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
+      CALL "postbox".check_lease(lease, is_lost);
+      lost := CASE WHEN is_lost THEN lost || lease ELSE lost END;
+    END LOOP;
+  END IF;
+
+  -- The call's own transaction usually serves.
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  END IF;
+
+  LOOP
+    -- A completion must be durable before the aggregate's next event runs. If a server crash loses anything else, the
+    -- next call repeats it. A handler's commit flushes this transaction too.
+    IF given #> '{done,0}' IS NOT NULL THEN
+      PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
+    ELSE
+      SET LOCAL synchronous_commit = off;
+    END IF;
+
+    served := "postbox".queue_serve(
+      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
+    events := served.events;
+    EXIT WHEN events IS NOT NULL;
+
+    -- This is the worker's first call.
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    PERFORM "postbox".queue_skip_downtime(consumer);
+    COMMIT;
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    skips_downtime := false;
+  END LOOP;
+
+  IF given #> '{without_transaction,0}' IS NOT NULL THEN
+    SET LOCAL enable_seqscan = off;
+
+    lost := lost || ARRAY(
+      SELECT running.id
+      FROM jsonb_array_elements_text(given -> 'without_transaction') running (id)
+      WHERE consumer IS DISTINCT FROM (
+        SELECT s.consumer
+        FROM "postbox".queue_lease s
+        WHERE s.id = running.id::uuid AND s.state = 'open'));
+  END IF;
+
+  -- A paused consumer's reply has no events, so a busy one saves this statement.
+  IF events = '[]' AND served.wait_ms IS NULL THEN
+    SELECT c.pause_reason INTO paused
+    FROM "postbox".queue_consumer c
+    WHERE c.consumer = consumer AND c.paused_until > now();
+  END IF;
+
+  -- The queue is read after the outbox, so that no event can pass between the two.
+  IF given -> 'until_empty' = 'true' AND events = '[]' AND held::jsonb = '{}' THEN
+    awaited := "postbox".queue_await_events(consumer, worker::uuid);
+    obstacle := awaited.obstacle;
+
+    drained := NOT awaited.must_wait AND NOT "postbox".queue_wake(consumer);
+    drained := drained AND "postbox".is_drained(consumer) AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue_worker w
+      JOIN "postbox".queue_consumer c ON c.consumer = w.consumer AND NOT c.is_paused AND paused IS NULL
+      CROSS JOIN "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
+      WHERE w.consumer = consumer AND w.id = worker::uuid);
+
+    -- What has arrived is applied first, unless the obstacle keeps the workers from it.
+    drained := drained OR obstacle IS NOT NULL AND (
+      SELECT c.may_replace IS NOT NULL OR "postbox".queue_is_copy()
+      FROM "postbox".queue_consumer c
+      WHERE c.consumer = consumer);
+  END IF;
+
+  -- A change to the declarations can make events return in this call, and its reply must say so.
+  IF served.is_revised OR paused IS NOT NULL
+    OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at
+  THEN
+    SELECT coalesce(jsonb_agg(to_jsonb(w) || CASE w.code WHEN 'other_sink' THEN '{"level": "error"}' ELSE '{}' END::jsonb), '[]')
+    INTO warnings
+    FROM "postbox".queue_warnings(consumer, worker::uuid) w;
+  END IF;
+
+  -- The stored heartbeat can be 900 ms older than this call.
+  status := concat(
+    '{"lost":', array_to_json(lost),
+    ',"is_drained":', (drained IS TRUE)::text,
+    ',"lease_ms":', greatest(served.lease_ms, 3000) - 900,
+    ',"wait_ms":' || served.wait_ms::text,
+    ',"paused":' || to_json(paused)::text,
+    ',"obstacle":' || CASE WHEN drained THEN to_json(obstacle)::text END,
+    ',"warnings":' || warnings::text, '}');
+  COMMIT;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_wake(consumer text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  rests_at timestamptz;
+BEGIN
+  FOR rests_at IN
+    SELECT r.rests_at
+    FROM "postbox".queue_resting(consumer) r
+    WHERE NOT "postbox".queue_may_rest(consumer, r.event_type, r.schema_version)
+  LOOP
+    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
+    UPDATE "postbox".queue_lane
+    SET due_at = now()
+    WHERE ctid = ANY (ARRAY(
+      SELECT l.ctid
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = consumer AND l.due_at BETWEEN rests_at AND rests_at
+      ORDER BY l.due_at
+      LIMIT 1000
+      FOR UPDATE SKIP LOCKED));
+  END LOOP;
+
+  RETURN FOUND;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
+RETURNS TABLE (
+  lease          uuid,
+  event_id       uuid,
+  event_type     text,
+  aggregate_type text,
+  aggregate_id   text,
+  aggregate_seq  bigint,
+  schema_version integer,
+  content_type   text,
+  headers        json,
+  payload        bytea,
+  topic          text,
+  attempts       integer,
+  received_at    timestamptz
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  policy  record;
+  this    record;                                -- the current lane
+  event   "postbox".queue;
+  room    integer := max;                        -- how many more events fit into the batch
+  bytes   bigint := 0;
+  runs    integer := 0;                          -- the number of lanes in the batch
+  lanes   uuid[];
+  firsts  bigint[];
+  lasts   bigint[];
+  types   jsonb;                                 -- see queue_types_of()
+  late    text[];                                -- see queue_returning()
+  passed  bigint;                                -- the id of an event of another type
+  passes  integer := 500;                        -- how many more of those this call may pass over
+  taken   integer := 0;
+  repeats boolean;                               -- whether the batch's events are repeats
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  due CURSOR FOR
+    SELECT l.lane, l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at <= now()
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
+      USING ERRCODE = 'PB010',
+      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
+  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c.lease_ms, c.is_paused, c.paused_until, c.event_types, c.is_new, c.may_replace, c.regroup_from, c.rate INTO policy
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
+  PERFORM set_config('synchronous_commit', 'off', true);
+
+  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
+    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
+  END IF;
+
+  PERFORM "postbox".queue_settle(consumer);
+  PERFORM "postbox".queue_drop_kept(consumer);
+
+  IF random() < 0.01 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  IF policy.is_paused OR policy.paused_until > now() OR "postbox".queue_is_copy() THEN
+    RETURN;
+  END IF;
+
+  IF policy.event_types IS NOT NULL THEN
+    types := "postbox".queue_types_of(consumer, NULL);
+  END IF;
+
+  late := ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL));
+
+  IF late <> '{}' THEN
+    IF NOT "postbox".queue_inherit_page(consumer, late) THEN
+      RETURN;
+    END IF;
+
+    PERFORM "postbox".queue_return(consumer, late, max);
+  END IF;
+
+  IF policy.rate IS NOT NULL THEN
+    room := least(room, ("postbox".queue_allowance(consumer, policy.rate)).events);
+  END IF;
+
+  OPEN due;
+  WHILE room > 0 AND passes > 0 LOOP
+    FETCH due INTO this;
+    EXIT WHEN NOT FOUND;
+    passed := NULL;
+
+    IF late <> '{}' THEN
+      PERFORM "postbox".queue_return_lane(consumer, this.lane, late);
+      this.head := 0;
+    END IF;
+
+    FOR event IN
+      SELECT e.*
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT room
+    LOOP
+      EXIT WHEN event.state = 'dead';
+
+      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
+        passed := event.id;
+        EXIT;
+      END IF;
+
+      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB. Repeats do not
+      -- share a transaction with first deliveries.
+      bytes := bytes + coalesce(octet_length(event.payload), 0);
+      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216 OR event.is_repeat <> repeats) THEN
+        room := 0;
+        EXIT;
+      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
+        runs := runs + 1;
+        lanes[runs] := this.lane;
+        firsts[runs] := event.id;
+        lease := coalesce(lease, gen_random_uuid());
+      END IF;
+      lasts[runs] := event.id;
+      repeats := event.is_repeat;
+
+      event_id := event.event_id;
+      event_type := event.event_type;
+      aggregate_type := event.aggregate_type;
+      aggregate_id := event.aggregate_id;
+      aggregate_seq := event.aggregate_seq;
+      schema_version := event.schema_version;
+      content_type := event.content_type;
+      headers := event.headers;
+      payload := event.payload;
+      topic := event.topic;
+      attempts := event.attempts;
+      received_at := event.received_at;
+      RETURN NEXT;
+
+      taken := taken + 1;
+      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+      EXIT WHEN room = 0;
+    END LOOP;
+
+    IF this.lane = lanes[runs] THEN
+      UPDATE "postbox".queue_lane l
+      SET due_at = NULL
+      WHERE l.consumer = consumer AND l.lane = this.lane;
+    ELSIF passed IS NOT NULL THEN
+      passes := passes - 1;
+
+      -- Only a new cursor sees the lane's next event.
+      IF "postbox".queue_pass_over(consumer, this.lane, passed, NULL) THEN
+        CLOSE due;
+        OPEN due;
+      END IF;
+    ELSIF room > 0 THEN
+      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
+      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
+    END IF;
+  END LOOP;
+  CLOSE due;
+
+  IF policy.rate IS NOT NULL THEN
+    PERFORM "postbox".queue_spend(consumer, policy.rate, taken);
+  END IF;
+
+  IF runs > 0 THEN
+    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, is_repeat, expires_at)
+    VALUES (lease, consumer, lanes, firsts, lasts, repeats, clock_timestamp() + policy.lease_ms * interval '1 ms');
+  END IF;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".complete(lease uuid)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  taker   xid8;
+  address text;
+  repeats boolean;
+BEGIN
+  UPDATE "postbox".queue_lease s
+  SET state = 'done', ended_at = clock_timestamp()
+  WHERE s.id = lease AND s.state = 'open'
+  RETURNING s.taken_by, s.ctid, s.is_repeat INTO taker, address, repeats;
+
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'lease % has ended', lease
+      USING ERRCODE = 'PB009', HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
+  ELSIF taker = pg_current_xact_id() THEN
+    RAISE EXCEPTION 'take() is not committed yet'
+      USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
+  END IF;
+
+  -- For queue_readmit().
+  address := set_config('postbox.lease_row', address, true);
+
+  -- For publish().
+  IF repeats THEN
+    PERFORM set_config('postbox.is_repeat', 'on', true);
+  END IF;
+END $body$;
+CREATE OR REPLACE FUNCTION "postbox".queue_mark_overtaken(consumer text, lane uuid, applied bigint)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_sort = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  marked    bigint;
+  inherited uuid[];
+BEGIN
+  -- The lane's events that the consumer has yet to inherit are overtaken too.
+  SELECT array_agg(f.event_id) INTO inherited
+  FROM "postbox".queue_unhandled u
+  CROSS JOIN LATERAL (
+    SELECT f.event_id
+    FROM "postbox".queue_future f
+    WHERE f.event_type = u.event_type COLLATE "C" AND f.lane = lane AND f.id <= least(u.inherit_through, applied)
+      AND (
+        SELECT true
+        FROM "postbox".inbox i
+        WHERE i.event_id = f.event_id AND i.consumer = consumer) IS NULL
+    ORDER BY f.id) f
+  WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL;
+
+  IF inherited IS NOT NULL THEN
+    PERFORM "postbox".queue_lock_counter(consumer);
+    PERFORM "postbox".queue_inherit_events(consumer, inherited);
+  END IF;
+
+  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
+  SELECT e.id INTO marked
+  FROM "postbox".queue e
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id < applied
+    AND concat(e.state) = 'aside' AND e.last_outcome = 'overtaken' AND inherited IS NULL
+  ORDER BY e.id DESC
+  LIMIT 1;
+
+  UPDATE "postbox".queue e
+  SET last_outcome = 'overtaken'
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id > coalesce(marked, 0) AND e.id < applied
+    AND concat(e.state) = 'aside';
+END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_warnings(consumer text, worker uuid)
 RETURNS TABLE (code text, subject text, text text)
 LANGUAGE plpgsql
@@ -9303,19 +9957,13 @@ DECLARE
   unhandled record;
   events    bigint;
 BEGIN
-  IF "postbox".queue_is_copy() THEN
-    code := 'copy';
-    subject := '';
-    text := format(
-      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
-      name);
+  FOR code, subject, text IN SELECT * FROM "postbox".queue_mistakes(consumer, worker) LOOP
     RETURN NEXT;
-    RETURN;
-  END IF;
 
-  RETURN QUERY
-  SELECT *
-  FROM "postbox".queue_mistakes(consumer, worker);
+    IF code = 'copy' THEN
+      RETURN;
+    END IF;
+  END LOOP;
 
   PERFORM
   FROM "postbox".queue_counter c
@@ -9332,19 +9980,14 @@ BEGIN
     RETURN NEXT;
   END IF;
 
-  FOR subject IN
-    SELECT o.event_type
-    FROM "postbox".queue_outage o
-    WHERE o.consumer = consumer AND o.since IS NOT NULL
-    LIMIT 100
-  LOOP
-    code := 'outage';
-    text := format(
-      'the events of the type %s keep failing in consumer %s, so they wait until one of them succeeds; hint: '
-        || '`postbox status` shows the error',
-      "postbox".queue_quote(subject), name);
-    RETURN NEXT;
-  END LOOP;
+  RETURN QUERY
+  SELECT 'paused', '', format(
+    'a handler has paused consumer %1$s until %2$s: %3$s; hint: to go on earlier, run `postbox resume %1$s`',
+    name,
+    to_char(c.paused_until AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' ', 'g'))
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.paused_until > now();
 
   FOR subject IN SELECT DISTINCT f.worker FROM "postbox".queue_frozen(consumer, '15 s') f LOOP
     code := 'frozen';
@@ -9446,173 +10089,45 @@ BEGIN
     RETURN NEXT;
   END LOOP;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_mistakes(consumer text, worker uuid)
-RETURNS TABLE (code text, subject text, text text)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  name   text := "postbox".queue_quote(consumer);
-  own    record;
-  outbox record;
-BEGIN
-  SELECT w.started_at, c.is_subscribed, c.renamed_to, c.may_replace INTO own
-  FROM "postbox".queue_consumer c
-  JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker
-  WHERE c.consumer = consumer;
 
-  -- The relay and the other workers of a deploy start at about the same time as this worker.
-  IF own.started_at > now() - interval '4 s' THEN
-    RETURN;
-  END IF;
+-- Every worker needs this, even where default privileges withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION "postbox".queue_inspect_stream(timestamptz) TO PUBLIC;
 
-  IF own.renamed_to = consumer THEN
-    code := 'moved';
-    subject := '';
-    text := format(
-      'consumer %s was moved to another database, so this worker gets no events; hint: run the worker on that database', name);
-    RETURN NEXT;
-    RETURN;
-  ELSIF own.renamed_to IS NOT NULL THEN
-    code := 'old_name';
-    subject := own.renamed_to;
-    text := format(
-      'consumer %1$s was renamed to %2$s, so this worker gets no events; hint: deploy the new name, or after a rollback run '
-        || '`postbox consumers rename %2$s %1$s`',
-      name, "postbox".queue_quote(own.renamed_to));
-    RETURN NEXT;
-    RETURN;
-  END IF;
+-- The lanes that were parked in an outage are due.
+DELETE FROM "postbox".queue_outage;
 
-  IF own.may_replace IS NOT NULL THEN
-    code := 'waits';
-    subject := own.may_replace;
-    text := format(
-      'consumer %1$s is new and waits, because it may be %2$s under a new name; hint: if it is, run '
-        || '`postbox consumers rename %2$s %1$s`; if it is another consumer, run `postbox consumers add %1$s`; if it '
-        || 'replaces a different consumer, rename that one instead',
-      name, "postbox".queue_quote(own.may_replace));
-    RETURN NEXT;
-  END IF;
+UPDATE "postbox".queue_lane l
+SET due_at = now()
+WHERE l.due_at BETWEEN '7999-01-01' AND '8999-01-01';
 
-  -- A configuration file names the source of a consumer that has not subscribed.
-  IF own.is_subscribed IS NOT TRUE THEN
-    RETURN;
-  END IF;
+-- With this time, the consumers that exist are older than the first applied event, and so none of them has to answer.
+INSERT INTO "postbox".queue_counter AS n (consumer, first_applied_at)
+SELECT r.consumer, now()
+FROM "postbox".queue_receiver r
+WHERE r.received > (SELECT count(*) FROM "postbox".queue e WHERE e.consumer = r.consumer)
+ON CONFLICT (consumer) DO UPDATE
+SET first_applied_at = excluded.first_applied_at;
 
-  subject := '';
-  SELECT * INTO outbox
-  FROM "postbox".queue_outbox_faults();
+-- Nothing has recorded which consumer has got which type, so each has got all that are known.
+UPDATE "postbox".queue_type
+SET consumers = (SELECT chr(10) || string_agg(c.consumer || chr(10), '') FROM "postbox".queue_consumer c);
 
-  -- A relay or a receiver that has this consumer in its configuration renews a declaration.
-  IF outbox.lacks_relay IS NOT FALSE AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer
-      AND d.kind IN ('file', 'option')
-      AND d.live_until_us > extract(epoch FROM now()) * 1000000
-  ) THEN
-    code := 'no_relay';
-    text := format(
-      'no relay runs, so consumer %s gets no new events; hint: start this program with `postbox run -- COMMAND`, or run '
-        || '`postbox relay` beside it',
-      name);
-    RETURN NEXT;
-  END IF;
-
-  IF outbox.lacks_commit_order THEN
-    code := 'commit_order';
-    text := format(
-      'commit order is off, so consumer %s may get an aggregate''s events in the wrong order if a transaction publishes '
-        || 'before it updates its row; hint: run `postbox setup`',
-      name);
-    RETURN NEXT;
-  END IF;
-END $body$;
-CREATE FUNCTION "postbox".declare_worker(consumer text, options text)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  IF "postbox".queue_parse_options(options) -> 'worker' IS NULL THEN
-    RAISE EXCEPTION 'the options must have the key worker'
-      USING ERRCODE = 'PB012', HINT = 'In a migration, call declare_consumer() instead.';
-  END IF;
-
-  PERFORM "postbox".declare_consumer(consumer, options);
-END $body$;
-
--- The types that the consumers know are old.
-INSERT INTO "postbox".queue_type (event_type, first_at)
-SELECT known.name, 'epoch'
-FROM (
-  SELECT jsonb_array_elements_text(c.event_types::jsonb) COLLATE "C"
-  FROM "postbox".queue_consumer c
-  UNION
-  SELECT i.event_type
-  FROM "postbox".queue_ignored i
-  WHERE i.ignored_at > now() - interval '1 day'
-) known (name)
-ON CONFLICT DO NOTHING;
-
--- Nothing has recorded whether newer events have overtaken those that have stepped aside.
-UPDATE "postbox".queue e
-SET last_outcome = 'overtaken'
-WHERE e.state = 'aside';
-
--- A value that only workers have set gives way to the latest one from SQL or a file, or else to the default. So do ten
--- attempts, which were the default.
-WITH reset AS (
-  SELECT c.consumer, jsonb_object_agg(setting.key, coalesce(shared.value, setting.value)) AS policy
-  FROM "postbox".queue_consumer c
-  CROSS JOIN jsonb_each('{"attempts_max": 300, "backoff_ms": 1000, "backoff_max_ms": 300000, "dead_blocks": true}') setting
-  LEFT JOIN LATERAL (
-    SELECT d.options::jsonb -> setting.key AS value
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = c.consumer AND d.kind <> 'worker' AND d.lapsed_us IS NULL AND d.options::jsonb -> setting.key IS NOT NULL
-    ORDER BY d.declared_us DESC
-    LIMIT 1
-  ) shared ON true
-  WHERE setting.key = 'attempts_max' AND c.attempts_max = 10 OR EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = c.consumer AND d.kind = 'worker' AND d.options::jsonb -> setting.key = to_jsonb(c) -> setting.key)
-  GROUP BY c.consumer)
-UPDATE "postbox".queue_consumer c
-SET (attempts_max, backoff_ms, backoff_max_ms, dead_blocks) = (
-  SELECT p.attempts_max, p.backoff_ms, p.backoff_max_ms, p.dead_blocks
-  FROM jsonb_populate_record(c, r.policy) p)
-FROM reset r
-WHERE r.consumer = c.consumer;
-
--- The roles that use the queue get the new tables, and also the new functions on a server that withholds those.
+-- The roles that use the queue also get the new functions on a server that withholds those. The last five are new if
+-- version 10 is installed in the same run, because it leaves them to this version.
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::"postbox".queue)::text;
-  tables  text := concat_ws(', ',
-    pg_typeof(NULL::"postbox".queue_type), pg_typeof(NULL::"postbox".queue_future), pg_typeof(NULL::"postbox".queue_outage));
   granted record;
 BEGIN
-  FOR granted IN
-    SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
-      CASE a.privilege_type WHEN 'SELECT' THEN 'SELECT' ELSE 'SELECT, INSERT, UPDATE, DELETE' END AS privileges
-    FROM pg_catalog.pg_class c, aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
-    WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
-  LOOP
-    EXECUTE format('GRANT %s ON %s TO %s', granted.privileges, tables, granted.role);
-  END LOOP;
-
   FOR granted IN
     SELECT added.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
     FROM pg_catalog.pg_class c
     JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proname IN (
-      'declare_worker', 'queue_wants', 'queue_is_new_type', 'queue_note_kept', 'queue_drop_kept', 'queue_inherit',
-      'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
-      'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
-      'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
-      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages',
-      'queue_open_lanes')
-    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
+      'join_queue', 'pause_consumer', 'queue_pause', 'queue_store', 'queue_count_shared', 'queue_begin_inheritance',
+      'queue_inherit_events', 'queue_inherit_page', 'queue_choose_order', 'queue_regroup', 'queue_await_events',
+      'queue_may_replace', 'queue_find_older', 'queue_admit', 'queue_wake', 'queue_mark_overtaken')
+    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace
+      AND model.proname IN ('dispatch_leases', 'take', 'declare_consumer', 'queue_accept')
     CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
     WHERE c.oid = queue AND added.proacl IS NOT NULL
   LOOP
@@ -9621,7 +10136,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 10, '2f101f62f0c556d7', 7);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '4a8f0b877d324252', 7);
 END IF;
 END $postbox$;
 DO $postbox$ BEGIN -- restores the settings for the rest of the transaction

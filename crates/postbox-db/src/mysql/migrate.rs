@@ -27,7 +27,7 @@ const LOCK_TIMEOUT_SECONDS: u32 = 300;
 /// The errors for a table, column, index, routine or event that already exists.
 const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 
-/// From these versions on, a part's new procedures get the definer of the named older routine, whoever migrates.
+/// From these versions on, a part's new routines get the definer of the named older routine, whoever migrates.
 const KEEPS_OWNER_FROM: [(&str, i32, &str); 2] = [("queue", 5, "take"), ("inbox", 3, "accept")];
 
 /// The step that adds the table `inbox_horizon`.
@@ -36,11 +36,28 @@ const HORIZON_STEP: (&str, i32) = ("inbox", 3);
 /// The step that adds the table `queue_unhandled`, and replaces routines that workers call directly.
 const UNHANDLED_STEP: (&str, i32) = ("queue", 7);
 
-/// The step that adds the procedure `declare_worker`, which every worker calls, and the objects for new types and consumers.
-const DECLARE_WORKER_STEP: (&str, i32) = ("queue", 8);
-/// The procedures of that step which run with a worker's privileges.
-const WORKER_PROCEDURES: [&str; 6] =
-    ["declare_worker", "end_frozen", "queue_find_holders", "queue_kill", "queue_postpone", "queue_note_refusal"];
+/// The step that adds the tables for new types.
+const NEW_TYPES_STEP: (&str, i32) = ("queue", 8);
+
+/// The step that adds the procedure `join_queue`, which every worker calls, and replaces `dispatch_leases`.
+const JOIN_QUEUE_STEP: (&str, i32) = ("queue", 9);
+
+/// The routines that exist from that step on, and that a worker or a relay calls with its own privileges. Each gets the grants
+/// of the older routine beside it.
+const GRANTED_LIKE: [(&str, &str); 12] = [
+    ("join_queue", "dispatch_leases"),
+    ("declare_worker", "dispatch_leases"),
+    ("end_frozen", "dispatch_leases"),
+    ("queue_find_holders", "dispatch_leases"),
+    ("queue_kill", "dispatch_leases"),
+    ("queue_postpone", "dispatch_leases"),
+    ("queue_note_refusal", "dispatch_leases"),
+    ("queue_pause", "dispatch_leases"),
+    ("pause_consumer", "defer"),
+    ("queue_admit", "queue_promote_some"),
+    ("queue_choose_order", "queue_promote_some"),
+    ("queue_inherit_page", "queue_promote_some"),
+];
 
 /// The step that only adds an index. The relay and the libraries work without it, and without the later steps.
 const OPTIONAL_STEP: (&str, i32) = ("outbox", 2);
@@ -100,21 +117,22 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
             let locked = if part.name == "queue" { Some(lock_queue(target, database).await?) } else { None };
             let grants = replacement::grants(conn, database).await;
 
-            let adds_unhandled = (part.name, step.version) == UNHANDLED_STEP;
-            if adds_unhandled {
+            let this_step = (part.name, step.version);
+            if [UNHANDLED_STEP, JOIN_QUEUE_STEP].contains(&this_step) {
                 wait_for_workers(conn, database).await?;
             }
 
             let applied = Step { conn, database, part, step }.apply().await;
             replacement::restore_grants(conn, database, &grants).await;
-            if adds_unhandled {
+            if this_step == UNHANDLED_STEP {
                 replacement::copy_table_grants(conn, database, "queue", "queue_unhandled").await;
             }
-            if applied.is_ok() && (part.name, step.version) == DECLARE_WORKER_STEP {
-                for procedure in WORKER_PROCEDURES {
-                    replacement::copy_procedure_grants(conn, database, "dispatch_leases", procedure).await;
+            if applied.is_ok() && this_step == JOIN_QUEUE_STEP {
+                for (routine, model) in GRANTED_LIKE {
+                    replacement::copy_routine_grants(conn, database, model, routine).await;
                 }
-                replacement::copy_procedure_grants(conn, database, "queue_promote_some", "queue_admit").await;
+            }
+            if applied.is_ok() && this_step == NEW_TYPES_STEP {
                 for table in ["queue_type", "queue_future", "queue_outage"] {
                     replacement::copy_table_grants(conn, database, "queue", table).await;
                 }

@@ -10,7 +10,7 @@ use mysql_async::prelude::Queryable;
 const NEEDS_SUPER: u16 = 1227;
 
 /// Runs one statement of a migration that replaces routines. `template` has the placeholder `{schema}`. A new
-/// procedure gets the definer of the routine `model`.
+/// routine gets the definer of the routine `model`.
 pub(super) async fn run(conn: &mut Conn, database: &str, template: &str, model: &str) -> mysql_async::Result<()> {
     let schema = quote(database);
     let sql = template.replace("{schema}", &schema);
@@ -22,7 +22,9 @@ pub(super) async fn run(conn: &mut Conn, database: &str, template: &str, model: 
         return Ok(());
     }
 
-    if let Some((name, _)) = template.strip_prefix("CREATE PROCEDURE {schema}.").and_then(|rest| rest.split_once('('))
+    if let Some((kind @ ("PROCEDURE" | "FUNCTION"), rest)) =
+        template.strip_prefix("CREATE ").and_then(|it| it.split_once(" {schema}."))
+        && let Some((name, _)) = rest.split_once('(')
         && let Some(owner) = other_owner(conn, database, model).await?
     {
         match conn.query_drop(sql.replacen("CREATE", &format!("CREATE DEFINER = {owner}"), 1)).await {
@@ -31,7 +33,7 @@ pub(super) async fn run(conn: &mut Conn, database: &str, template: &str, model: 
         }
 
         // The server gives these privileges to a routine's creator. Most owners have them for the whole database.
-        let grant = format!("GRANT EXECUTE, ALTER ROUTINE ON PROCEDURE {schema}.{name} TO {owner}");
+        let grant = format!("GRANT EXECUTE, ALTER ROUTINE ON {kind} {schema}.{name} TO {owner}");
         if conn.query_drop(&grant).await.is_err() {
             tracing::warn!("postbox's routines run as {owner}; hint: unless it may execute all routines, run {grant}");
         }
@@ -65,18 +67,18 @@ pub(super) async fn restore_grants(conn: &mut Conn, database: &str, earlier: &[S
     }
 }
 
-/// Lets each account that may execute the single procedure `model` also execute `procedure`, as far as the user may see
-/// those grants.
-pub(super) async fn copy_procedure_grants(conn: &mut Conn, database: &str, model: &str, procedure: &str) {
-    let find_accounts = "SELECT user, host
+/// Lets each account that may execute the single routine `model` also execute `routine`, which is of the same kind, as far as
+/// the user may see those grants.
+pub(super) async fn copy_routine_grants(conn: &mut Conn, database: &str, model: &str, routine: &str) {
+    let find_accounts = "SELECT routine_type, user, host
         FROM mysql.procs_priv
-        WHERE db = ? AND routine_name = ? AND routine_type = 'PROCEDURE' AND find_in_set('Execute', proc_priv)";
-    let rows: Vec<(String, String)> = conn.exec(find_accounts, (database, model)).await.unwrap_or_default();
+        WHERE db = ? AND routine_name = ? AND find_in_set('Execute', proc_priv)";
+    let rows: Vec<(String, String, String)> = conn.exec(find_accounts, (database, model)).await.unwrap_or_default();
 
-    for (user, host) in rows {
-        let grant = format!("GRANT EXECUTE ON PROCEDURE {}.{procedure} TO {}", quote(database), account(&user, &host));
+    for (kind, user, host) in rows {
+        let grant = format!("GRANT EXECUTE ON {kind} {}.{routine} TO {}", quote(database), account(&user, &host));
         if conn.query_drop(&grant).await.is_err() {
-            tracing::warn!("the users of the procedure {model} also need {procedure}; hint: run {grant}");
+            tracing::warn!("the users of the routine {model} also need {routine}; hint: run {grant}");
         }
     }
 }

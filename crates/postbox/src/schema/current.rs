@@ -25,7 +25,8 @@ pub const POSTGRES: &[Files] = &[
         "queue",
         files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "leasing", "dispatch",
             "consumers", "declare", "report", "failures", "operations", "copies", "lists", "new_types",
-            "unhandled", "resting", "outages", "rate", "frozen", "new_consumers", "warnings", "mistakes", "removed", "comments"),
+            "inheritance", "unhandled", "resting", "pauses", "order", "rate", "frozen", "new_consumers", "warnings",
+            "mistakes", "draining", "removed", "comments"),
     ),
 ];
 
@@ -36,8 +37,8 @@ pub const MYSQL: &[Files] = &[
     (
         "queue",
         files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
-            "declare", "report", "failures", "operations", "lists", "new_types", "unhandled", "resting", "outages", "rate",
-            "frozen", "new_consumers", "warnings", "mistakes", "removed"),
+            "declare", "report", "failures", "operations", "lists", "new_types", "inheritance", "unhandled", "resting",
+            "pauses", "order", "rate", "frozen", "new_consumers", "warnings", "mistakes", "draining", "removed"),
     ),
 ];
 

@@ -20,8 +20,9 @@ BEGIN
       MESSAGE_TEXT = 'the consumer must be a name of 1 to 100 bytes other than main, without spaces around it';
   END IF;
 
-  INSERT INTO {schema}.queue_receiver (consumer)
-  VALUES (who)
+  -- The lower ids are for inherited events.
+  INSERT INTO {schema}.queue_receiver (consumer, last_id)
+  VALUES (who, 100000000000)
   ON DUPLICATE KEY UPDATE consumer = consumer;
 
   INSERT INTO {schema}.queue_consumer

@@ -22,9 +22,9 @@ BEGIN
     WHEN 'timeout_ms' THEN 2000000000
   END;
 
-  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'worker', 'process', 'event_types', 'topics') THEN
+  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'order', 'worker', 'process', 'event_types', 'topics') THEN
     SET problem = concat('unknown option ', left(name, 18),
-      '; hint: use event_types, topics, rate, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
+      '; hint: use event_types, topics, rate, order, attempts_max, backoff_ms, lease_ms or dead_blocks');
     SET problem = left(problem, 128);
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
   END IF;
@@ -40,6 +40,9 @@ BEGIN
   ELSEIF exact = 'rate' THEN
     SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
       is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
+  ELSEIF exact = 'order' THEN
+    SET problem = 'arrival or none',
+      is_valid = CAST(value AS binary) IN ('"arrival"', '"none"', 'null');
   ELSEIF exact IN ('worker', 'process') THEN
     SET problem = 'a UUID',
       is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
@@ -109,6 +112,7 @@ END;;
 --   event_types, topics   an array of names, or null for all
 --   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
 --   rate                  such as `14/s`, or null for none; see rate.sql
+--   order                 `arrival` or `none`, or null to leave it to the workers; see order.sql
 --   worker                the caller's id in dispatch_leases(); the worker then gets only these types, and its retry
 --                         policy and its rate apply only to its own leases
 --   process               a random id, which all workers of one process share
@@ -178,6 +182,8 @@ declaring: BEGIN
   SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
   WHERE c.consumer = who;
 
+  CALL {schema}.queue_choose_order(who);
+
   WHILE place < json_length(listed) DO
     -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
     SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
@@ -189,9 +195,8 @@ declaring: BEGIN
   END WHILE;
 END;;
 
--- Declares a worker's consumer. `given` is as in declare_consumer(), and must have the key `worker`.
---
--- A queue that is older than the libraries lacks this procedure, which tells a worker to wait for the migration.
+-- Declares a worker's consumer. `given` is as in declare_consumer(), and must have the key `worker`. The workers
+-- of release 0.7.0 call this procedure directly.
 CREATE PROCEDURE {schema}.declare_worker(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
 MODIFIES SQL DATA
 BEGIN
@@ -203,6 +208,16 @@ BEGIN
   END IF;
 
   CALL {schema}.declare_consumer(name, given);
+END;;
+
+-- A worker's first call. The stored key `order` also shows that the worker knows repeats and obstacles.
+--
+-- A queue that is older than the libraries lacks this procedure, which tells a worker to wait for the migration.
+CREATE PROCEDURE {schema}.join_queue(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  CALL {schema}.queue_check_options(given);
+  CALL {schema}.declare_worker(name, json_insert(given, '$.order', 'arrival'));
 END;;
 
 DELIMITER ;

@@ -55,10 +55,8 @@ BEGIN
 END;;
 
 -- The types that a worker gets, and those of them whose events it is taking back. `caller` is null for take(). It needs
--- the consumer's lock. `late` is null while a new consumer waits, and the caller must then lease nothing.
---
--- dispatch_leases() takes an empty `late` to mean that no further lane is coming. So the list has the empty name while a
--- parked event is still owed an attempt; see outages.sql.
+-- the consumer's lock. `late` is null while the caller must lease nothing: the consumer is paused, waits for an answer, changes
+-- its order, or has yet to inherit some of those events.
 CREATE PROCEDURE {schema}.queue_prepare_worker(
   who       varbinary(255),
   caller    binary(16),
@@ -67,22 +65,18 @@ CREATE PROCEDURE {schema}.queue_prepare_worker(
 )
 MODIFIES SQL DATA
 BEGIN
-  DECLARE has_list, has_unhandled, has_parked, waits boolean;
+  DECLARE has_list, has_unhandled, waits, paused, is_complete boolean;
   DECLARE present, known bigint;
   DECLARE started datetime(6);
   DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
 
   SET late = '[]';
 
-  SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL,
+  SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL,
+    c.is_paused OR c.paused_until > utc_timestamp(6),
     w.revision, w.event_types, w.started_at,
-    EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = who),
-    EXISTS (
-      SELECT 1
-      FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
-      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
-    )
-  INTO has_list, present, waits, known, types, started, has_unhandled, has_parked
+    EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = who)
+  INTO has_list, present, waits, paused, known, types, started, has_unhandled
   FROM {schema}.queue_consumer c
   LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
   WHERE c.consumer = who;
@@ -90,7 +84,7 @@ BEGIN
   IF waits THEN
     CALL {schema}.queue_admit(who);
 
-    SELECT c.is_new OR c.may_replace IS NOT NULL, TRUE INTO waits, has_unhandled
+    SELECT c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL, TRUE INTO waits, has_unhandled
     FROM {schema}.queue_consumer c
     WHERE c.consumer = who;
   END IF;
@@ -113,24 +107,11 @@ BEGIN
     CALL {schema}.queue_returning(who, types, started, late);
   END IF;
 
-  -- A lane is owed nothing only if it is in the second day of a type that waits.
-  IF has_parked THEN
-    SELECT IF(count(*) > 0, json_array_append(late, '$', ''), late) INTO late
-    FROM (
-      SELECT 1
-      FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
-      WHERE l.consumer = who AND l.due_at BETWEEN '8000-01-01' AND '8999-01-01'
-        AND timestampdiff(DAY, '8000-01-01', l.due_at) NOT IN (
-          SELECT (crc32(o.event_type) & 131071) * 2 + 1
-          FROM {schema}.queue_outage o
-          WHERE o.consumer = who AND o.since IS NOT NULL
-        )
-      LIMIT 1
-    ) owed;
-  END IF;
-
-  IF waits THEN
+  IF waits OR paused THEN
     SET late = NULL;
+  ELSEIF late <> '[]' THEN
+    CALL {schema}.queue_inherit_page(who, late, is_complete);
+    SET late = IF(is_complete, late, NULL);
   END IF;
 END;;
 
@@ -153,7 +134,7 @@ BEGIN
   DECLARE taken, room, size int DEFAULT 0;
   DECLARE start, bytes bigint DEFAULT 0;
   DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
-  DECLARE has_trial, trial, is_abandoned, is_refused, is_last, has_waits, is_parked boolean DEFAULT FALSE;
+  DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
   DECLARE own_rate varbinary(16);
   DECLARE allowed, leased int DEFAULT 0;
   DECLARE from_us bigint;
@@ -169,13 +150,12 @@ BEGIN
   END IF;
 
   SELECT w.refused, coalesce(w.rate, c.rate),
-    EXISTS (SELECT 1 FROM {schema}.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL),
     EXISTS (
       SELECT 1
       FROM {schema}.queue_lease s
       WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
     )
-  INTO refusals, own_rate, has_waits, has_trial
+  INTO refusals, own_rate, has_trial
   FROM {schema}.queue_consumer c
   LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = taker
   WHERE c.consumer = name;
@@ -211,14 +191,9 @@ BEGIN
       -- A trial needs a free slot, and the worker takes nothing else until it has one.
       SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
 
-      SET is_parked = FALSE;
       IF NOT is_last AND is_refused THEN
         CALL {schema}.queue_pass_over(name, this, start, NULL, others);
-      ELSEIF NOT is_last AND has_waits THEN
-        CALL {schema}.queue_park(name, this, start, is_parked);
-      END IF;
 
-      IF NOT is_last AND (is_refused OR is_parked) THEN
         -- As in queue_lease_lane().
         SET bytes = bytes + 32768;
         SET is_last = bytes >= 16777216;
@@ -290,8 +265,10 @@ BEGIN
   CALL {schema}.queue_begin();
 
   SELECT c.is_paused
+    OR (c.paused_until > utc_timestamp(6)) IS TRUE
+    OR c.regroup_from IS NULL
     -- No lane is due. The margin covers an event that a conflict has deferred.
-    OR NOT EXISTS (
+    AND NOT EXISTS (
       SELECT 1
       FROM {schema}.queue_lane l
       WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND

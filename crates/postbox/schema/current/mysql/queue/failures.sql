@@ -145,6 +145,7 @@ END;;
 --   ended      The handler ended its transaction.
 --   stale      An ORM's optimistic lock failed.
 --   later      The handler asked to run again after `seconds`. `code` is the id of its event.
+--   pause      The handler asked to pause the consumer for `seconds`; see pauses.sql.
 --   permanent  The handler raised the permanent error.
 --   unhandled  The worker has no handler.
 --   error      Any other failure of a handler with a transaction.
@@ -173,7 +174,7 @@ BEGIN
   -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
   DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
 
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
       MESSAGE_TEXT = 'the kind is unknown';
 
@@ -201,6 +202,11 @@ BEGIN
   ELSEIF kind = 'later' THEN
     SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
     CALL {schema}.queue_postpone(lease_id, code, delay);
+
+  ELSEIF kind = 'pause' THEN
+    SET delay = 0;
+    CALL {schema}.queue_pause(lease_id, least(greatest(coalesce(seconds, 0), 0), 2592000), reason);
+    COMMIT;
 
   ELSEIF kind = 'permanent' THEN
     SET outcome = 'dead';

@@ -231,10 +231,12 @@ BEGIN
     SET discarded = row_count();
 
     DELETE FROM {schema}.queue_unhandled
-    WHERE consumer = who AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4))) AND NOT EXISTS (
-      SELECT 1
-      FROM {schema}.queue e FORCE INDEX (queue_state)
-      WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = queue_unhandled.event_type);
+    WHERE consumer = who AND inherit_through IS NULL
+      AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4)))
+      AND NOT EXISTS (
+        SELECT 1
+        FROM {schema}.queue e FORCE INDEX (queue_state)
+        WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = queue_unhandled.event_type);
   END IF;
 
   INSERT INTO {schema}.queue_operation (at, verb, consumer, selection, events, who)

@@ -48,7 +48,7 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE this binary(16);
   DECLARE first_id, last_id bigint;
-  DECLARE was_refused, is_stale, has_aside, has_failed boolean;
+  DECLARE was_refused, is_stale, has_aside, is_first boolean;
 
   -- A new search for each lane would pass the index entries of all those that are already released.
   DECLARE leased CURSOR FOR
@@ -67,8 +67,8 @@ BEGIN
 
     SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR),
       EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = name),
-      EXISTS (SELECT 1 FROM {schema}.queue_outage o WHERE o.consumer = name)
-    INTO was_refused, is_stale, has_aside, has_failed
+      NOT EXISTS (SELECT 1 FROM {schema}.queue_counter n WHERE n.consumer = name AND n.first_applied_at IS NOT NULL)
+    INTO was_refused, is_stale, has_aside, is_first
     FROM {schema}.queue e FORCE INDEX (PRIMARY)
     LEFT JOIN {schema}.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
     WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
@@ -98,14 +98,10 @@ BEGIN
       ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
     END IF;
 
-    -- A success ends its type's wait; see outages.sql.
-    IF has_failed THEN
-      DELETE FROM {schema}.queue_outage
-      WHERE consumer = name AND event_type IN (
-        SELECT CAST(left(e.event_type, 255) AS binary)
-        FROM {schema}.queue e FORCE INDEX (PRIMARY)
-        WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
-      );
+    IF is_first THEN
+      INSERT INTO {schema}.queue_counter (consumer, first_applied_at)
+      VALUES (name, ended)
+      ON DUPLICATE KEY UPDATE first_applied_at = ended;
     END IF;
 
     INSERT INTO {schema}.queue_applied (consumer, applied_at, event_id)
@@ -157,7 +153,7 @@ BEGIN
   DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
   DECLARE trial, blocks boolean;
   DECLARE dead varbinary(9);
-  DECLARE due datetime(6);
+  DECLARE due, taken, pause_end datetime(6);
   DECLARE reason, listed, others mediumtext CHARACTER SET utf8mb4;
 
   -- A new search for each lane would pass the index entries of all those that are already released.
@@ -169,11 +165,11 @@ BEGIN
 
   CALL {schema}.queue_policy(lease_id, tries, backoff, backoff_max, blocks);
 
-  SELECT IF(blocks, 'dead', 'skipped'), c.event_types INTO dead, listed
+  SELECT IF(blocks, 'dead', 'skipped'), c.event_types, c.paused_until INTO dead, listed, pause_end
   FROM {schema}.queue_consumer c
   WHERE c.consumer = name;
 
-  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
+  SELECT s.events, s.is_trial, s.retry_at, s.taken_at, s.error INTO size, trial, due, taken, reason
   FROM {schema}.queue_lease s
   WHERE s.id = lease_id;
 
@@ -185,8 +181,15 @@ BEGIN
       LEAVE lanes;
 
     ELSEIF verdict = 'released' THEN
-      -- The events stay as they are.
-      BEGIN END;
+      CALL {schema}.queue_advance(name, this);
+
+      -- The leases that a pause has cut off stay ahead of the event that has paused the consumer.
+      IF pause_end > taken THEN
+        UPDATE {schema}.queue_lane FORCE INDEX (PRIMARY)
+        SET due_at = taken
+        WHERE consumer = name AND lane = this AND due_at <= utc_timestamp(6);
+      END IF;
+      ITERATE lanes;
 
     ELSEIF verdict = 'deferred' THEN
       -- The rest of the lane waits behind its first event, which may have a later time from queue_postpone().
@@ -246,11 +249,6 @@ BEGIN
       WHERE consumer = name AND lane = this AND id = first_id;
 
       CALL {schema}.queue_count(name, 1, 0);
-    END IF;
-
-    -- A conflict with another transaction defers an event for at most 100 ms.
-    IF size = 1 AND (verdict = 'failed' OR verdict = 'deferred' AND due > utc_timestamp(6) + INTERVAL 100000 MICROSECOND) THEN
-      CALL {schema}.queue_note_failure(name, this, first_id);
     END IF;
 
     CALL {schema}.queue_advance(name, this);

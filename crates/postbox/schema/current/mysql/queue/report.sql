@@ -72,7 +72,11 @@ END;;
 --
 -- Selects the columns of take(), `refuses_commit` and `status`. The rows of each lease are adjacent. In the first row,
 -- only `status` counts. It is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the worker's leases are
--- safe without another call. The first call, and one about every five seconds, also has `warnings`.
+-- safe without another call. The first call, and one about every five seconds, also has `warnings`. While a handler has
+-- paused the consumer, `paused` has the reason, and the worker returns the leases that it has not started. Beside `is_drained`,
+-- `obstacle` says why the run has failed; see draining.sql.
+--
+-- In an event's row, `status` is a JSON object with `published_at`, `is_backfill` and `is_repeat`.
 CREATE PROCEDURE {schema}.dispatch_leases(
   consumer    varchar(256) CHARACTER SET utf8mb4,
   worker      varchar(37) CHARACTER SET utf8mb4,
@@ -89,9 +93,9 @@ BEGIN
   DECLARE caller binary(16) DEFAULT {schema}.id_of(worker);
   DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
   DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE types, late, notices longtext CHARACTER SET utf8mb4;
+  DECLARE types, late, notices, reason, obstacle longtext CHARACTER SET utf8mb4;
   DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, drained boolean DEFAULT FALSE;
+  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, must_wait, waits, drained boolean DEFAULT FALSE;
 
   IF (
     max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
@@ -108,11 +112,14 @@ BEGIN
     CALL {schema}.queue_lock(who);
     CALL {schema}.queue_finish(caller, json_extract(report, '$.done'));
 
-    SELECT c.lease_ms, c.is_paused, c.refuses_commit OR json_contains(report, '{"strict": true}'),
+    SELECT c.lease_ms, c.is_paused OR (c.paused_until > utc_timestamp(6)) IS TRUE,
+      IF(c.paused_until > utc_timestamp(6), c.pause_reason, NULL),
+      c.may_replace IS NOT NULL,
+      c.refuses_commit OR json_contains(report, '{"strict": true}'),
       w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
       w.id IS NULL OR w.revision <> c.revision,
       to_seconds(w.seen_at) DIV 5 < to_seconds(utc_timestamp(6)) DIV 5
-    INTO term_ms, paused, refuses, is_fresh, revised, is_time
+    INTO term_ms, paused, reason, waits, refuses, is_fresh, revised, is_time
     FROM {schema}.queue_consumer c
     LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
     WHERE c.consumer = who;
@@ -135,7 +142,7 @@ BEGIN
     END IF;
 
     -- A change to the declarations can make events return in this call, and its reply must say so.
-    SET must_warn = revised OR is_time AND NOT is_fresh,
+    SET must_warn = revised OR reason IS NOT NULL OR is_time AND NOT is_fresh,
       may_end = json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0;
 
     IF must_warn OR may_end THEN
@@ -147,6 +154,13 @@ BEGIN
     CALL {schema}.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
     CALL {schema}.queue_find_lost(json_extract(report, '$.without_transaction'), FALSE, lost);
 
+    -- The queue is read after the outbox, so that no event can pass between the two.
+    IF may_end THEN
+      CALL {schema}.queue_begin();
+      CALL {schema}.queue_await_events(who, caller, must_wait, obstacle);
+      COMMIT;
+    END IF;
+
     -- The reply has its own transaction, because a slow client must not hold the lock.
     CALL {schema}.queue_begin();
 
@@ -155,8 +169,10 @@ BEGIN
       CALL {schema}.queue_mistakes(who, caller, is_fresh IS NULL, notices);
     END IF;
 
-    IF may_end THEN
+    -- What has arrived is applied first, unless the obstacle keeps the workers from it.
+    IF may_end AND NOT must_wait THEN
       SELECT paused
+        OR waits AND obstacle IS NOT NULL
         OR late = '[]'
         AND (
           SELECT l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
@@ -183,6 +199,8 @@ BEGIN
       '{"lost": ', lost,
       ', "is_drained": ', IF(drained, 'true', 'false'),
       ', "lease_ms": ', greatest(term_ms, 3000) - 900,
+      coalesce(concat(', "paused": ', json_quote(reason)), ''),
+      coalesce(concat(', "obstacle": ', IF(drained, json_quote(obstacle), NULL)), ''),
       coalesce(concat(', "warnings": ', notices), ''), '}'
     );
 
@@ -191,7 +209,11 @@ BEGIN
       e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
       e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
       refuses AS refuses_commit,
-      IF(p.n = 1, summary, NULL) AS status
+      IF(p.n = 1, summary, concat(
+        '{"published_at": "', date_format(coalesce(e.published_at, e.received_at), '%Y-%m-%dT%H:%i:%s.%fZ'),
+        '", "is_backfill": ', IF(e.is_backfill, 'true', 'false'),
+        ', "is_repeat": ', IF(e.is_repeat, 'true', 'false'), '}'
+      )) AS status
     FROM JSON_TABLE(
       concat('[["", 0]', picked, ']'),
       '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')

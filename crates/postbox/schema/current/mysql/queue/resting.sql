@@ -106,8 +106,7 @@ BEGIN
   LIMIT 1;
 END;;
 
--- Makes up to 1,000 lanes due for each version that must no longer rest, and reviews the outages. It needs the
--- consumer's lock.
+-- Makes up to 1,000 lanes due for each version that must no longer rest. It needs the consumer's lock.
 CREATE PROCEDURE {schema}.queue_wake(who varbinary(255))
 MODIFIES SQL DATA
 waking: BEGIN
@@ -116,8 +115,6 @@ waking: BEGIN
   DECLARE type longtext CHARACTER SET utf8mb4;
   DECLARE version int;
   DECLARE rests boolean;
-
-  CALL {schema}.queue_review_outages(who);
 
   LOOP
     CALL {schema}.queue_next_resting(who, rests_at, this, type, version);

@@ -39,38 +39,52 @@ CREATE TABLE {schema}.queue_consumer (
   revision       bigint         NOT NULL DEFAULT 1,
 
   -- Workers get no events while one of these is set; see new_consumers.sql.
-  is_new         boolean        NOT NULL DEFAULT FALSE,  -- queue_admit() has not seen it yet
-  may_replace    varbinary(255),                         -- the older consumer of which it may be the new name
+  is_new         boolean        NOT NULL DEFAULT FALSE,  -- queue_admit() has not started it yet
+  may_replace    varbinary(255),                         -- the older consumer whose handlers it may have taken over
 
   rate           varbinary(16),                          -- such as `14/s`; see rate.sql
-  is_backfilling boolean        NOT NULL DEFAULT FALSE   -- it stays paused until a backfill has finished
+  is_backfilling boolean        NOT NULL DEFAULT FALSE,  -- it stays paused until a backfill has finished
+
+  -- The pause that a handler has asked for; see pauses.sql. `is_paused` is an operator's.
+  paused_until   datetime(6),
+  pause_reason   text CHARACTER SET utf8mb4,
+
+  -- See order.sql.
+  is_ordered     boolean        NOT NULL DEFAULT TRUE,   -- false if each event has a lane of its own
+  regroup_from   binary(16),                             -- after a change of that: the first lane that is not moved yet
+
+  split_into     mediumtext CHARACTER SET utf8mb4        -- JSON: the time of its last split, and each part's types
 ) ENGINE = InnoDB;
 
 -- When the first event of each type arrived; see new_types.sql.
 CREATE TABLE {schema}.queue_type (
   event_type varbinary(1020) NOT NULL PRIMARY KEY,
-  first_at   datetime(6)     NOT NULL
+  first_at   datetime(6)     NOT NULL,
+  consumers  mediumblob                -- those that have received the type, each between two line feeds
 ) ENGINE = InnoDB;
 
--- The events of new types, for the consumers that do not exist yet. A relay deletes a row after an hour.
+-- The events of new types, for the consumers that do not exist yet. A relay deletes a row after an hour, unless a new
+-- consumer has yet to inherit it.
 CREATE TABLE {schema}.queue_future (
-  id             bigint      NOT NULL AUTO_INCREMENT PRIMARY KEY,  -- the order of delivery
-  stored_at      datetime(6) NOT NULL,
-  event_id       binary(16)  NOT NULL,
-  lane           binary(16)  NOT NULL,
-  digest         bigint      NOT NULL,
+  id             bigint          NOT NULL AUTO_INCREMENT PRIMARY KEY,  -- the order of delivery
+  stored_at      datetime(6)     NOT NULL,
+  event_id       binary(16)      NOT NULL,
+  lane           binary(16)      NOT NULL,
+  digest         bigint          NOT NULL,
   aggregate_seq  bigint,
-  schema_version int         NOT NULL,
-  event_type     longtext    NOT NULL,
-  topic          longtext    NOT NULL,
-  aggregate_type longtext    NOT NULL,
-  aggregate_id   longtext    NOT NULL,
-  content_type   longtext    NOT NULL,
-  headers        longtext,                                         -- null if the event was too large to be stored here
+  schema_version int             NOT NULL,
+  event_type     varbinary(1020) NOT NULL,
+  topic          longtext        NOT NULL,
+  aggregate_type longtext        NOT NULL,
+  aggregate_id   longtext        NOT NULL,
+  content_type   longtext        NOT NULL,
+  headers        longtext,                                             -- null if the event was too large to be stored here
   payload        longblob,
+  published_at   datetime(6),
 
   UNIQUE KEY queue_future_event_id (event_id),
-  KEY queue_future_age (stored_at)
+  KEY queue_future_age (stored_at),
+  KEY queue_future_lane (event_type, lane, id)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
@@ -176,6 +190,10 @@ CREATE TABLE {schema}.queue (
   digest         bigint,                                 -- as in the inbox, whose row can expire first
   history        text,                                   -- the recent failures, as in the table `table_held`
   discarded_by   text,                                   -- the operator who has discarded the event, and the reason
+  published_at   datetime(6),                            -- when it was written to the outbox; null if its message does not say
+  is_backfill    boolean        NOT NULL DEFAULT FALSE,
+  is_repeat      boolean        NOT NULL DEFAULT FALSE,  -- a rebuild delivers it again, so its handler publishes nothing
+  aggregate_lane binary(16),                             -- while it has a lane of its own, that of its aggregate; see order.sql
 
   PRIMARY KEY (consumer, lane, id),
   KEY queue_state (consumer, state, lane, aggregate_seq, id),
@@ -200,32 +218,37 @@ CREATE TABLE {schema}.queue_piece (
   PRIMARY KEY (consumer, event_id, part, number)
 ) ENGINE = InnoDB;
 
--- One row for each type whose events have found no handler, or are kept.
+-- One row for each type whose events have found no handler, are kept, or can be inherited.
 CREATE TABLE {schema}.queue_unhandled (
-  consumer    varbinary(255)  NOT NULL,
-  event_type  varbinary(1020) NOT NULL,
-  since       datetime(6)     NOT NULL,
-  lane        binary(16),                              -- with `id`, the event that has had no handler since then
-  id          bigint,
-  is_reported boolean         NOT NULL DEFAULT FALSE,  -- a worker that declares no types got an event, and had no handler
-  aside_at    datetime(6),                             -- when an event last stepped aside
-  return_from binary(16),                              -- the lane at which queue_return() continues
+  consumer        varbinary(255)  NOT NULL,
+  event_type      varbinary(1020) NOT NULL,
+  since           datetime(6)     NOT NULL,
+  lane            binary(16),                              -- with `id`, the event that has had no handler since then
+  id              bigint,
+  is_reported     boolean         NOT NULL DEFAULT FALSE,  -- a worker that declares no types got an event, and had no handler
+  aside_at        datetime(6),                             -- when an event last stepped aside
+  return_from     binary(16),                              -- the lane at which queue_return() continues
+
+  -- See inheritance.sql.
+  inherit_through bigint,                                  -- the last id in queue_future; null if nothing is left to inherit
+  inherited_lane  binary(16),                              -- with `inherited_id`, the end of the last page
+  inherited_id    bigint,
 
   PRIMARY KEY (consumer, event_type)
 ) ENGINE = InnoDB;
 
--- One row for each type whose latest attempts have all failed; see outages.sql.
+-- Always empty. The commands and relays of release 0.7.0 read it.
 CREATE TABLE {schema}.queue_outage (
   consumer   varbinary(255)  NOT NULL,
-  event_type varbinary(1020) NOT NULL,  -- its first 255 characters
-  lanes      varbinary(256)  NOT NULL,  -- the lanes of those attempts, one after the other, until the type waits
-  lane       binary(16)      NOT NULL,  -- with `id`, the event that has failed last
+  event_type varbinary(1020) NOT NULL,
+  lanes      varbinary(256)  NOT NULL,
+  lane       binary(16)      NOT NULL,
   id         bigint          NOT NULL,
   failed_at  datetime(6)     NOT NULL,
-  since      datetime(6),               -- null until the type waits
-  probe      binary(16),                -- the only lane that may run meanwhile
+  since      datetime(6),
+  probe      binary(16),
   probed_at  datetime(6),
-  retried_at datetime(6),               -- the last probe with an event that had failed before
+  retried_at datetime(6),
 
   PRIMARY KEY (consumer, event_type)
 ) ENGINE = InnoDB;
@@ -235,7 +258,7 @@ CREATE TABLE {schema}.queue_lane (
   consumer varbinary(255) NOT NULL,
   lane     binary(16)     NOT NULL,
   head     bigint         NOT NULL,  -- no event in the lane has a lower id
-  due_at   datetime(6),              -- null while leased, the year 9999 while blocked; see resting.sql and outages.sql
+  due_at   datetime(6),              -- null while leased, the year 9999 while blocked; see resting.sql
   lease    binary(16),
   last     bigint,
 
@@ -267,18 +290,19 @@ CREATE TABLE {schema}.queue_lease (
 
 -- The last heartbeat of each worker that calls dispatch_leases().
 CREATE TABLE {schema}.queue_worker (
-  consumer    varbinary(255) NOT NULL,
-  id          binary(16)     NOT NULL,
-  name        varchar(200)   NOT NULL,
-  concurrency int            NOT NULL,
-  held        mediumtext     NOT NULL,  -- its leases; see dispatch_leases()
-  started_at  datetime(6)    NOT NULL,
-  seen_at     datetime(6)    NOT NULL,
-  event_types mediumtext,               -- the result of queue_types_of()
-  revision    bigint,                   -- the consumer's revision at that time
-  timeout_ms  int,                      -- as it has declared; 0 if its handlers have no time limit
-  refused     mediumtext,               -- the versions that it has no handler for; see resting.sql
-  rate        varbinary(16),            -- as it has declared
+  consumer     varbinary(255) NOT NULL,
+  id           binary(16)     NOT NULL,
+  name         varchar(200)   NOT NULL,
+  concurrency  int            NOT NULL,
+  held         mediumtext     NOT NULL,  -- its leases; see dispatch_leases()
+  started_at   datetime(6)    NOT NULL,
+  seen_at      datetime(6)    NOT NULL,
+  event_types  mediumtext,               -- the result of queue_types_of()
+  revision     bigint,                   -- the consumer's revision at that time
+  timeout_ms   int,                      -- as it has declared; 0 if its handlers have no time limit
+  refused      mediumtext,               -- the versions that it has no handler for; see resting.sql
+  rate         varbinary(16),            -- as it has declared
+  delivered_at datetime(6),              -- by then, the stream had sent all from before its start; see draining.sql
 
   PRIMARY KEY (consumer, id)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;
@@ -303,11 +327,13 @@ CREATE TABLE {schema}.queue_applied (
 
 -- Totals for operators.
 CREATE TABLE {schema}.queue_counter (
-  consumer varbinary(255) NOT NULL PRIMARY KEY,
-  failures bigint         NOT NULL DEFAULT 0,
-  ignored  bigint         NOT NULL DEFAULT 0,  -- events whose type the consumer does not list
-  late_at  datetime(6),                        -- when an event last returned late
-  paced_us bigint         NOT NULL DEFAULT 0   -- see rate.sql
+  consumer         varbinary(255) NOT NULL PRIMARY KEY,
+  failures         bigint         NOT NULL DEFAULT 0,
+  ignored          bigint         NOT NULL DEFAULT 0,  -- events whose type the consumer does not list
+  late_at          datetime(6),                        -- when an event last returned late
+  paced_us         bigint         NOT NULL DEFAULT 0,  -- see rate.sql
+  first_applied_at datetime(6),                        -- see new_consumers.sql
+  caught_up_us     bigint                              -- the receiver has stored all messages that the broker had at this time
 ) ENGINE = InnoDB;
 
 -- The log of admin operations: retries, discards, pauses, seeks, and changes to the list of consumers.

@@ -2,7 +2,7 @@
 --
 --   CALL take(consumer, max)                          outside a transaction; selects events and their lease
 --   BEGIN; SELECT complete(lease); handler; COMMIT    at any isolation level
---   SELECT fail(lease, error) or defer(lease, ..)     after a rollback
+--   SELECT fail(lease, error) or defer(lease, ..)     after a rollback; or pause_consumer(), in pauses.sql
 --
 -- inbox.sql explains why functions that write are declared READS SQL DATA.
 
@@ -102,7 +102,6 @@ CREATE PROCEDURE {schema}.queue_lease_run(
 MODIFIES SQL DATA
 leasing: BEGIN
   DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE has_waits, is_parked boolean;
   DECLARE own_rate varbinary(16);
   DECLARE size_before int DEFAULT size;
   DECLARE allowed int;
@@ -116,21 +115,9 @@ leasing: BEGIN
     LEAVE leasing;
   END IF;
 
-  SELECT c.rate, EXISTS (SELECT 1 FROM {schema}.queue_outage o WHERE o.consumer = name AND o.since IS NOT NULL)
-  INTO own_rate, has_waits
+  SELECT c.rate INTO own_rate
   FROM {schema}.queue_consumer c
   WHERE c.consumer = name;
-
-  IF has_waits THEN
-    CALL {schema}.queue_park(name, this, start, is_parked);
-  END IF;
-
-  -- As in queue_lease_lane().
-  IF is_parked THEN
-    SET bytes = bytes + 32768;
-    SET room = IF(bytes < 16777216, room, 0);
-    LEAVE leasing;
-  END IF;
 
   IF own_rate IS NOT NULL THEN
     CALL {schema}.queue_allowance(name, own_rate, allowed, from_us, interval_us);

@@ -203,10 +203,17 @@ END;;
 CREATE PROCEDURE {schema}.queue_mark_overtaken(who varbinary(255), this binary(16), applied bigint)
 MODIFIES SQL DATA
 BEGIN
-  DECLARE marked bigint DEFAULT (
+  DECLARE marked bigint;
+  DECLARE has_inherited boolean;
+
+  -- The lane's events that the consumer has yet to inherit are overtaken too.
+  CALL {schema}.queue_inherit_lane(who, this, applied, has_inherited);
+
+  SET marked = (
     SELECT e.id
     FROM {schema}.queue e FORCE INDEX (PRIMARY)
     WHERE e.consumer = who AND e.lane = this AND e.id < applied AND e.state = 'aside' AND e.last_outcome = 'overtaken'
+      AND NOT has_inherited
     ORDER BY e.id DESC
     LIMIT 1
   );

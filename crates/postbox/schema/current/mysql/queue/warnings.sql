@@ -53,25 +53,17 @@ BEGIN
     SET list = json_merge_preserve(list, json_object('code', 'frozen', 'subject', worker, 'text', message));
   END IF;
 
-  SET exact = '';
-  outages: LOOP
-    SELECT min(o.event_type) INTO exact
-    FROM {schema}.queue_outage o
-    WHERE o.consumer = who AND o.event_type > exact AND o.since IS NOT NULL;
+  SELECT max(concat(
+    'a handler has paused consumer ', name, ' until ', date_format(c.paused_until, '%Y-%m-%dT%H:%i:%sZ'), ': ',
+    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' '), '; hint: to go on earlier, run `postbox resume ', name, '`'
+  ))
+  INTO message
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = who AND c.paused_until > utc_timestamp(6);
 
-    IF exact IS NULL THEN
-      LEAVE outages;
-    END IF;
-
-    SET type = exact;
-    CALL {schema}.queue_quote(type, quoted);
-
-    SET message = concat(
-      'the events of the type ', quoted, ' keep failing in consumer ', name, ', so they wait until one of them succeeds; ',
-      'hint: `postbox status` shows the error'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'outage', 'subject', type, 'text', message));
-  END LOOP;
+  IF message IS NOT NULL THEN
+    SET list = json_merge_preserve(list, json_object('code', 'paused', 'subject', '', 'text', message));
+  END IF;
 
   REPEAT
     CALL {schema}.queue_next_resting(who, rests_at, this, type, version);

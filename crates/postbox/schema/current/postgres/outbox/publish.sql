@@ -74,6 +74,11 @@ BEGIN
       HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
   END IF;
 
+  -- A rebuild repeats only its handlers' own writes. The queue sets this for the transaction of such a handler.
+  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+    RETURN coalesce(event_id, {schema}.uuid7());
+  END IF;
+
   -- The lock must be held before the INSERT allocates an id. Its first key is "post" in ASCII, which separates it from
   -- the application's own advisory locks.
   IF ordered THEN

@@ -44,6 +44,14 @@ AS $body$
 DECLARE
   seq bigint;
 BEGIN
+  -- publish() stores nothing in this transaction, so a drawn number would leave a gap.
+  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+    RETURN 1 + coalesce((
+      SELECT greatest(s.drawn, s.published)
+      FROM {schema}.sequence s
+      WHERE s.aggregate_type = next_seq.aggregate_type AND s.aggregate_id = next_seq.aggregate_id), 0);
+  END IF;
+
   IF octet_length(aggregate_type || aggregate_id) > 2600 THEN
     PERFORM {schema}.check_sequence_key(aggregate_type, aggregate_id);
   END IF;

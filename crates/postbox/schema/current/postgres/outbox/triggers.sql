@@ -141,6 +141,13 @@ BEGIN
         'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
   END IF;
 
+  -- As in publish(), for a plain INSERT.
+  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+    DELETE FROM {schema}.outbox o
+    WHERE o.id = NEW.id AND o.bin = NEW.bin;
+    RETURN NULL;
+  END IF;
+
   IF at_ms < skip_until THEN
     RETURN NULL;
   END IF;

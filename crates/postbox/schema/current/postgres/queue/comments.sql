@@ -15,7 +15,7 @@ COMMENT ON TABLE {schema}.queue_topic IS
 COMMENT ON TABLE {schema}.queue_unhandled IS
   'postbox: the event types for which a consumer has found no handler.';
 COMMENT ON TABLE {schema}.queue_outage IS
-  'postbox: the event types whose handlers keep failing.';
+  'postbox: always empty; only release 0.7.0 reads it.';
 COMMENT ON TABLE {schema}.queue_type IS
   'postbox: when the first event of each type arrived.';
 COMMENT ON TABLE {schema}.queue_future IS

@@ -18,8 +18,9 @@ BEGIN
       USING ERRCODE = 'PB012', HINT = 'Use the name that the worker uses, without spaces around it.';
   END IF;
 
-  INSERT INTO {schema}.queue_receiver (consumer)
-  VALUES (subscribe.consumer)
+  -- The lower ids are for inherited events.
+  INSERT INTO {schema}.queue_receiver (consumer, last_id)
+  VALUES (subscribe.consumer, 100000000000)
   ON CONFLICT DO NOTHING;
 
   INSERT INTO {schema}.queue_consumer AS c

@@ -28,6 +28,9 @@ BEGIN
   ELSIF key = 'rate' THEN
     expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
     is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
+  ELSIF key = 'order' THEN
+    expected := 'arrival or none';
+    is_valid := value::text IN ('"arrival"', '"none"', 'null');
   ELSIF key IN ('worker', 'process') THEN
     expected := 'a UUID';
     is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
@@ -49,7 +52,7 @@ BEGIN
   ELSE
     RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
       USING ERRCODE = 'PB012',
-      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks or rate.';
+      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, rate or order.';
   END IF;
 
   IF pattern IS NOT NULL THEN
@@ -91,6 +94,7 @@ END $body$;
 --   event_types, topics   an array of names, or null for all
 --   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
 --   rate                  such as `14/s`, or null for none; see rate.sql
+--   order                 `arrival` or `none`, or null to leave it to the workers; see order.sql
 --   worker                the caller's id in dispatch_leases(); the worker then gets only these types, and its retry
 --                         policy and its rate apply only to its own leases
 --   process               a random id, which all workers of one process share
@@ -160,11 +164,12 @@ BEGIN
     live_until_us = excluded.live_until_us,
     replaced_us = NULL,
     lapsed_us = NULL;
+
+  PERFORM {schema}.queue_choose_order(consumer);
 END $body$;
 
--- Declares a worker's consumer. `options` is as in declare_consumer(), and must have the key `worker`.
---
--- A queue that is older than the libraries lacks this function, which tells a worker to wait for the migration.
+-- Declares a worker's consumer. `options` is as in declare_consumer(), and must have the key `worker`. The workers
+-- of release 0.7.0 call this function directly.
 CREATE FUNCTION {schema}.declare_worker(consumer text, options text)
 RETURNS void
 LANGUAGE plpgsql
@@ -176,4 +181,15 @@ BEGIN
   END IF;
 
   PERFORM {schema}.declare_consumer(consumer, options);
+END $body$;
+
+-- A worker's first call. The stored key `order` also shows that the worker knows repeats and obstacles.
+--
+-- A queue that is older than the libraries lacks this function, which tells a worker to wait for the migration.
+CREATE FUNCTION {schema}.join_queue(consumer text, options text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  PERFORM {schema}.declare_worker(consumer, ('{"order": "arrival"}' || {schema}.queue_parse_options(options))::text);
 END $body$;

@@ -158,10 +158,6 @@ BEGIN
       SELECT
       FROM {schema}.queue_unhandled u
       WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
-    ) OR EXISTS (
-      SELECT
-      FROM {schema}.queue_outage o
-      WHERE o.consumer = consumer AND o.since IS NOT NULL
     ) AS needs_care
   INTO stored
   FROM {schema}.queue_consumer c
@@ -179,13 +175,14 @@ BEGIN
 
   policy := stored.policy;
   policy.refuses_commit := policy.refuses_commit OR is_strict;
+  policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
   policy.rate := coalesce(stored.rate, policy.rate);
   lease_ms := policy.lease_ms;
   seen_at := stored.seen_at;
   is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
 
   -- A new consumer may have got events that must return first.
-  IF policy.is_new OR policy.may_replace IS NOT NULL THEN
+  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
     policy.is_paused := NOT {schema}.queue_admit(consumer) OR policy.is_paused;
     stored.needs_care := true;
   END IF;
@@ -286,7 +283,9 @@ SET enable_sort = off
 SET jit = off
 AS $body$
   SELECT c.is_paused
-    OR (
+    OR (c.paused_until > now()) IS TRUE
+    OR c.regroup_from IS NULL
+    AND (
       SELECT l.due_at
       FROM {schema}.queue_lane l
       WHERE l.consumer = $1 AND l.due_at <= now() + interval '100 ms'

@@ -72,7 +72,8 @@ $body$;
 --   raw      an undecodable message, which is stored as `skipped`
 --   ignored  an event that is only recorded
 --
--- A backfill sets `postbox.past_ids` for its transaction, to an array with a reserved id for each event.
+-- A backfill sets `postbox.past_ids` for its transaction, to an array with a reserved id for each event. A rebuild also
+-- marks in `repeats` the events that are stored although the inbox knows them. `published_us` is in microseconds since 1970.
 CREATE FUNCTION {schema}.queue_store(
   consumer        text,
   term            text,
@@ -90,7 +91,9 @@ CREATE FUNCTION {schema}.queue_store(
   content_types   text[],
   headers         json[],
   payloads        bytea[],
-  digests         bigint[]
+  digests         bigint[],
+  published_us    bigint[]  DEFAULT NULL,
+  repeats         boolean[] DEFAULT NULL
 )
 RETURNS integer
 LANGUAGE plpgsql
@@ -101,13 +104,16 @@ SET plan_cache_mode = force_generic_plan
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  total     integer := cardinality(event_ids);
-  receiver  tid;
-  last_id   bigint;
-  fresh     uuid[];
-  is_repeat boolean[];                           -- for each event; null if all are fresh
-  this      uuid;
-  past_ids  bigint[] := nullif(current_setting('postbox.past_ids', true), '');
+  total           integer := cardinality(event_ids);
+  receiver        tid;
+  last_id         bigint;
+  own             record;
+  aggregate_lanes uuid[];                        -- null unless each event gets a lane of its own
+  fresh           uuid[];
+  is_duplicate    boolean[];                     -- for each event; null if all are fresh
+  this            uuid;
+  late            integer;
+  past_ids        bigint[] := nullif(current_setting('postbox.past_ids', true), '');
 BEGIN
   -- The commit must be durable, because the broker forgets these messages after it.
   IF current_setting('synchronous_commit') = 'off' THEN
@@ -122,12 +128,16 @@ BEGIN
     RETURN NULL;
   END IF;
 
-  -- A rename may have committed while this call waited for the lock.
-  PERFORM
+  -- A rename or a change of the order may have committed while this call waited for the lock.
+  SELECT c.renamed_to, c.is_ordered INTO own
   FROM {schema}.queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL;
-  IF FOUND THEN
+  WHERE c.consumer = consumer;
+
+  IF own.renamed_to IS NOT NULL THEN
     RETURN NULL;
+  ELSIF NOT own.is_ordered AND 'early' <> ALL (states) THEN
+    aggregate_lanes := lanes;
+    lanes := event_ids;
   END IF;
 
   fresh := {schema}.queue_accept(consumer, event_ids, digests);
@@ -145,9 +155,39 @@ BEGIN
       EXCEPT
       SELECT unnest(fresh)));
 
-    is_repeat := ARRAY(
+    -- Another rebuild may have queued a repeat meanwhile. The ORDER BY selects the index.
+    IF true = ANY (repeats) THEN
+      fresh := fresh || ARRAY(
+        SELECT m.event_id
+        FROM unnest(event_ids, repeats) m (event_id, is_repeat)
+        WHERE m.is_repeat AND (
+          SELECT e.event_id
+          FROM {schema}.queue e
+          WHERE e.consumer = consumer AND e.last_outcome = 'past' AND e.event_id BETWEEN m.event_id AND m.event_id
+          ORDER BY e.event_id
+          LIMIT 1) IS NULL
+        EXCEPT
+        SELECT unnest(fresh));
+    END IF;
+
+    is_duplicate := ARRAY(
       SELECT event_ids[n] NOT IN (SELECT unnest(fresh))
       FROM generate_series(1, total) n);
+
+    -- A stream may send a batch again to a consumer that has meanwhile inherited a part of it.
+    FOR late IN
+      SELECT m.n
+      FROM (
+        SELECT n, max(n) FILTER (WHERE is_duplicate[n] AND states[n] = 'new') OVER (PARTITION BY lanes[n]) AS received
+        FROM generate_series(1, total) n
+        WHERE term IS NULL AND past_ids IS NULL) m
+      WHERE m.n < m.received AND NOT is_duplicate[m.n] AND states[m.n] = 'new'
+        AND {schema}.queue_wants(consumer, event_types[m.n])
+    LOOP
+      states[late] := 'skipped';
+      errors[late] := 'the event is late, because the consumer had already received a newer one of its aggregate; hint: retry '
+        || 'it if the handler accepts that order, and discard it otherwise';
+    END LOOP;
   END IF;
 
   -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
@@ -156,7 +196,7 @@ BEGIN
     SELECT consumer, event_ids[n], left(event_types[n], 255)
     FROM generate_series(1, total) n
     WHERE states[n] = 'ignored'
-      AND is_repeat[n] IS NOT TRUE
+      AND is_duplicate[n] IS NOT TRUE
       AND event_types[n] <> 'postbox.heartbeat'
       AND strpos(headers[n]::text, '"dead-attempts":') = 0
     ON CONFLICT DO NOTHING;
@@ -167,15 +207,18 @@ BEGIN
     INSERT INTO {schema}.queue AS e (
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload, digest, last_outcome)
+      schema_version, content_type, headers, payload, digest, last_outcome,
+      published_at, is_backfill, is_repeat, aggregate_lane)
     SELECT
       consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
       replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
       errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
       schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
-      CASE WHEN past_ids IS NOT NULL THEN 'past' END
+      CASE WHEN past_ids IS NOT NULL THEN 'past' END,
+      timestamptz 'epoch' + published_us[n] * interval '1 us', past_ids IS NOT NULL, repeats[n] IS TRUE,
+      nullif(aggregate_lanes[n], event_ids[n])
     FROM generate_series(1, total) n
-    WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
+    WHERE states[n] <> 'ignored' AND is_duplicate[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
   -- The lanes are locked last, because workers skip or wait for them until the commit. New ids lower no head, so this is all
   -- that queue_open_lanes() would do. A call would add a fifth to the cost of a lone event.
@@ -201,7 +244,7 @@ BEGIN
     FROM (
       SELECT lanes[n] AS lane, min(past_ids[n]) AS id
       FROM generate_series(1, total) n
-      WHERE states[n] IN ('new', 'dead') AND is_repeat[n] IS NOT TRUE
+      WHERE states[n] IN ('new', 'dead') AND is_duplicate[n] IS NOT TRUE
       GROUP BY 1
       ORDER BY 1) first;
   END IF;

@@ -107,6 +107,7 @@ END $body$;
 --   ended      the handler ended its transaction
 --   stale      an ORM's optimistic lock failed
 --   later      the handler asked to run again after `seconds`; `code` is the id of its event
+--   pause      the handler asked to pause the consumer for `seconds`; see pauses.sql
 --   permanent  the handler raised the permanent error
 --   unhandled  the worker has no handler
 --   error      any other failure of a handler with a transaction
@@ -137,7 +138,7 @@ BEGIN
   -- The commit of end_lease() flushes this transaction too.
   SET LOCAL synchronous_commit = off;
 
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
     RAISE EXCEPTION 'the kind % is unknown', quote_nullable(kind)
       USING ERRCODE = 'PB012';
 
@@ -170,6 +171,11 @@ BEGIN
     IF {schema}.queue_postpone(lease::uuid, code, delay) THEN
       delay := 0;
     END IF;
+
+  ELSIF kind = 'pause' THEN
+    outcome := 'deferred';
+    delay := 0;
+    PERFORM {schema}.queue_pause(lease::uuid, least(greatest(seconds, 0), 2592000), reason);
 
   ELSIF kind = 'permanent' THEN
     outcome := 'dead';

@@ -29,6 +29,7 @@ AS $body$
 DECLARE
   address tid;
   refuses boolean;
+  repeats boolean;
   time_ms integer;
   setting text;
 BEGIN
@@ -37,7 +38,8 @@ BEGIN
     ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
     started_by = pg_current_xact_id()
   WHERE s.id = lease::uuid AND s.state = 'open'
-  RETURNING s.ctid, s.refuses_commit, date_part('epoch', s.retry_at - s.taken_at) * 1000 INTO address, refuses, time_ms;
+  RETURNING s.ctid, s.refuses_commit, s.is_repeat, date_part('epoch', s.retry_at - s.taken_at) * 1000
+  INTO address, refuses, repeats, time_ms;
   IF NOT FOUND THEN
     RAISE EXCEPTION 'lease % has ended', lease
       USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
@@ -46,6 +48,11 @@ BEGIN
   -- SERIALIZABLE handlers would abort each other if finish_lease() read an index that this function writes. It
   -- therefore gets the row's address.
   setting := set_config('postbox.lease_row', address::text, true);
+
+  -- For publish().
+  IF repeats THEN
+    setting := set_config('postbox.is_repeat', 'on', true);
+  END IF;
 
   -- A handler's role and search path end with its transaction. The worker changes the role back, because the handler's may
   -- be unable to call finish_lease().

@@ -23,6 +23,7 @@ DECLARE
   heads     bigint[];
   leases    uuid[];
   ordinary  bigint;
+  repeats   integer[];                           -- the places of the lanes that begin with a repeat
 BEGIN
   SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
   INTO addresses, lanes, heads, leases
@@ -41,11 +42,11 @@ BEGIN
   END IF;
 
   -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
-  SELECT count(*), bool_or(e.has_next), array_agg(e.object)
-  INTO ordinary, has_more, events
+  SELECT count(*), bool_or(e.has_next), array_agg(e.object), array_agg(n) FILTER (WHERE e.is_repeat)
+  INTO ordinary, has_more, events, repeats
   FROM generate_series(1, cardinality(lanes)) n
   CROSS JOIN LATERAL (
-    SELECT
+    SELECT e.is_repeat,
       concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
         AS object,
       (SELECT true
@@ -57,6 +58,7 @@ BEGIN
       LATERAL (
         SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
           e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
+          coalesce(e.published_at, e.received_at) AS published_at, e.is_backfill, e.is_repeat,
           policy.refuses_commit AS refuses_commit) fields
     WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
       AND e.state IN ('new', 'suspect')
@@ -71,8 +73,9 @@ BEGIN
     RETURN;
   END IF;
 
-  INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, expires_at, retry_at)
+  INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_repeat, expires_at, retry_at)
   SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker, policy.refuses_commit,
+    (n = ANY (repeats)) IS TRUE,
     clock_timestamp() + policy.lease_ms * interval '1 ms',
     (SELECT now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
      FROM {schema}.queue_worker w
@@ -85,6 +88,7 @@ BEGIN
 END $body$;
 
 -- The types that a worker gets, and those of them whose events it is taking back. It returns some of those events.
+-- `late` is null while some of them have yet to be inherited, and the caller must then lease nothing.
 CREATE FUNCTION {schema}.queue_prepare_worker(
   policy    {schema}.queue_consumer,
   worker    uuid,
@@ -111,8 +115,12 @@ BEGIN
     RETURNING ARRAY(SELECT * FROM {schema}.queue_returning(w.consumer, types, w.started_at)) INTO late;
   END IF;
 
-  IF late <> '{}' THEN
+  IF late = '{}' THEN
+    RETURN;
+  ELSIF {schema}.queue_inherit_page(policy.consumer, late) THEN
     PERFORM {schema}.queue_return(policy.consumer, late, max);
+  ELSE
+    late := NULL;
   END IF;
 END $body$;
 
@@ -152,8 +160,6 @@ DECLARE
   others    text[] := '{}';                      -- the versions that are left for other workers
   passes    integer := 500;                      -- how many more events this call may pass over
   is_passed boolean;
-  has_waits boolean;                             -- see outages.sql
-  parks     integer := 0;
 
   -- A FOR loop would read ahead, and lock lanes that it does not need.
   due CURSOR FOR
@@ -174,6 +180,10 @@ BEGIN
   types := CASE WHEN policy.event_types IS NOT NULL THEN prepared.types END;
   late := prepared.late;
 
+  IF late IS NULL THEN
+    RETURN events;
+  END IF;
+
   OPEN due;
   FETCH due INTO this;
   IF NOT FOUND THEN
@@ -181,10 +191,8 @@ BEGIN
     RETURN events;
   END IF;
 
-  SELECT w.refused,
-    now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms',
-    EXISTS (SELECT FROM {schema}.queue_outage o WHERE o.consumer = policy.consumer AND o.since IS NOT NULL)
-  INTO refused, limit_at, has_waits
+  SELECT w.refused, now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
+  INTO refused, limit_at
   FROM {schema}.queue_worker w
   WHERE w.consumer = policy.consumer AND w.id = worker;
 
@@ -194,6 +202,7 @@ BEGIN
       room     integer := batch;                 -- how many more events fit into this lease
       runs     integer := 0;                     -- the number of lanes in this lease
       is_trial boolean := false;
+      repeats  boolean;                          -- whether this lease's events are repeats
       lanes    uuid[];
       firsts   bigint[];
       lasts    bigint[];
@@ -230,18 +239,10 @@ BEGIN
             OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
           EXIT WHEN is_passed;
 
-          IF has_waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
-            IF {schema}.queue_park(event) THEN
-              parks := parks + 1;
-              is_last := parks >= 500;
-              EXIT filling WHEN is_last;
-              CONTINUE filling;
-            END IF;
-          END IF;
-
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
+          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone. Repeats
+          -- do not share a transaction with first deliveries.
           is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
-          IF is_last OR runs > 0 AND event.state = 'suspect' THEN
+          IF is_last OR runs > 0 AND (event.state = 'suspect' OR event.is_repeat <> repeats) THEN
             is_unused := this.lane IS DISTINCT FROM lanes[runs];
             EXIT filling;
           END IF;
@@ -273,6 +274,7 @@ BEGIN
             lease := coalesce(lease, gen_random_uuid());
           END IF;
           lasts[runs] := event.id;
+          repeats := event.is_repeat;
           bytes := bytes + coalesce(octet_length(event.payload), 0);
 
           events := array_append(events, json_build_object(
@@ -289,6 +291,9 @@ BEGIN
             'topic', event.topic,
             'attempts', event.attempts,
             'received_at', event.received_at,
+            'published_at', coalesce(event.published_at, event.received_at),
+            'is_backfill', event.is_backfill,
+            'is_repeat', event.is_repeat,
             'refuses_commit', policy.refuses_commit)::text);
 
           room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
@@ -325,20 +330,15 @@ BEGIN
 
       IF runs > 0 THEN
         INSERT INTO {schema}.queue_lease (
-          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, retry_at, expires_at)
+          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, is_repeat, retry_at, expires_at)
         VALUES (
-          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial, limit_at,
+          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial, repeats, limit_at,
           clock_timestamp() + policy.lease_ms * interval '1 ms');
       END IF;
     END;
     EXIT WHEN is_last;
   END LOOP;
   CLOSE due;
-
-  -- Lanes of other types may be due behind the parked ones.
-  IF parks >= 500 THEN
-    PERFORM pg_notify('postbox_queue', policy.consumer);
-  END IF;
 
   UPDATE {schema}.queue_lane l
   SET due_at = NULL

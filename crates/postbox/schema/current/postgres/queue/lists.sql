@@ -151,7 +151,7 @@ BEGIN
     GET DIAGNOSTICS discarded = ROW_COUNT;
 
     DELETE FROM {schema}.queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type) AND NOT EXISTS (
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type) AND u.inherit_through IS NULL AND NOT EXISTS (
       SELECT
       FROM {schema}.queue e
       WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type = u.event_type);

@@ -1,4 +1,5 @@
--- The warnings about an application's first mistakes: no relay, no commit order, and a consumer that may have a new name.
+-- The warnings about an application's first mistakes: a copy, no relay, another sink, no commit order, and a consumer that
+-- may have a new name.
 
 -- Whether events wait for a relay that does not run, and whether the outbox lacks commit order. Both are null without
 -- an outbox. It runs as its owner, who may read the relays' tables.
@@ -53,7 +54,7 @@ END $body$;
 -- Every worker needs this, even where default privileges withhold EXECUTE.
 GRANT EXECUTE ON FUNCTION {schema}.queue_outbox_faults() TO PUBLIC;
 
--- The rows that queue_warnings() adds for these mistakes.
+-- The rows that queue_warnings() adds for these mistakes. Without a `worker`, it does not wait for a deploy to settle.
 CREATE FUNCTION {schema}.queue_mistakes(consumer text, worker uuid)
 RETURNS TABLE (code text, subject text, text text)
 LANGUAGE plpgsql
@@ -63,10 +64,21 @@ DECLARE
   name   text := {schema}.queue_quote(consumer);
   own    record;
   outbox record;
+  kept   jsonb;
 BEGIN
-  SELECT w.started_at, c.is_subscribed, c.renamed_to, c.may_replace INTO own
+  IF {schema}.queue_is_copy() THEN
+    code := 'copy';
+    subject := '';
+    text := format(
+      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  SELECT w.started_at, c.is_subscribed, c.renamed_to, c.may_replace, c.event_types::jsonb AS types INTO own
   FROM {schema}.queue_consumer c
-  JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = worker
+  LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = worker
   WHERE c.consumer = consumer;
 
   -- The relay and the other workers of a deploy start at about the same time as this worker.
@@ -94,12 +106,34 @@ BEGIN
 
   IF own.may_replace IS NOT NULL THEN
     code := 'waits';
-    subject := own.may_replace;
+
+    -- In a split, the command must name all consumers that wait.
+    SELECT string_agg({schema}.queue_quote(c.consumer), ' ' ORDER BY c.consumer) INTO subject
+    FROM {schema}.queue_consumer c
+    WHERE c.may_replace = own.may_replace AND (c.is_subscribed IS NOT FALSE OR c.consumer = consumer);
+
+    SELECT nullif(d.options::jsonb -> 'event_types', 'null') INTO kept
+    FROM {schema}.queue_declaration d
+    WHERE d.consumer = own.may_replace AND d.kind <> 'sql' AND d.options::jsonb -> 'event_types' IS NOT NULL
+    ORDER BY d.declared_us DESC
+    LIMIT 1;
+
+    -- The old name stays if its latest release has given a type to this consumer, and has kept another.
+    IF NOT own.types @> kept AND EXISTS (
+      SELECT
+      FROM jsonb_array_elements_text(own.types) moved
+      WHERE NOT kept @> to_jsonb(moved) AND {schema}.queue_wants(own.may_replace, moved)
+    ) THEN
+      subject := {schema}.queue_quote(own.may_replace) || ' ' || subject;
+    END IF;
+
+    subject := {schema}.queue_quote(own.may_replace) || ' ' || subject;
     text := format(
-      'consumer %1$s is new and waits, because it may be %2$s under a new name; hint: if it is, run '
-        || '`postbox consumers rename %2$s %1$s`; if it is another consumer, run `postbox consumers add %1$s`; if it '
-        || 'replaces a different consumer, rename that one instead',
-      name, {schema}.queue_quote(own.may_replace));
+      'consumer %1$s is new and waits, because it shares an event type with %2$s; hint: if it has taken over handlers of '
+        || '%2$s, run `postbox consumers rename %3$s`, whose new names must be all that have handlers of %2$s now; if it is '
+        || 'another consumer, run `postbox consumers add %1$s`; a migration answers the same in every new database with '
+        || '`SELECT %4$s.declare_consumer(%5$L)`',
+      name, {schema}.queue_quote(own.may_replace), subject, $name${schema}$name$, consumer);
     RETURN NEXT;
   END IF;
 
@@ -109,6 +143,22 @@ BEGIN
   END IF;
 
   subject := '';
+
+  IF ({schema}.queue_inspect_stream(NULL)).has_other_sink AND NOT EXISTS (
+    SELECT
+    FROM {schema}.queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    code := 'other_sink';
+    text := format(
+      'consumer %1$s gets no events, because stream main delivers only to another sink; hint: set sink = "queue" under '
+        || '[stream.main] and move the other sink to a second stream, and the relay also delivers the events that %1$s has '
+        || 'missed; or add a table [receive.%1$s] that reads the broker',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
   SELECT * INTO outbox
   FROM {schema}.queue_outbox_faults();
 

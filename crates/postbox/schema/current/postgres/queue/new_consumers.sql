@@ -1,5 +1,8 @@
--- The start of a new consumer. It waits if it may be an older consumer under a new name, because both would apply each
--- event. `postbox consumers rename` ends the wait, and so does a declaration in SQL, as from `postbox consumers add`.
+-- The start of a new consumer, which may have taken over an older one's handlers. Both would then apply each event.
+--
+-- Once a database has applied its first event, a new consumer therefore waits for an answer if it shares an event type with
+-- an older one, unless one process or one file has both with that type. `postbox consumers rename` answers, and so does a
+-- declaration in SQL, as from `postbox consumers add`.
 
 -- When a consumer was first declared, or null if it never was.
 CREATE FUNCTION {schema}.queue_first_declared(consumer text)
@@ -26,91 +29,96 @@ AS $body$
   LIMIT 1
 $body$;
 
--- Whether `older` is still in use, and no process and no file has declared both consumers.
+-- Whether `older` is still in use, and may have given handlers to the consumer. A process or a file that has declared both
+-- shows that it has not, unless `older` lacks one of their shared types there.
 CREATE FUNCTION {schema}.queue_may_replace(consumer text, older text)
 RETURNS boolean
 LANGUAGE sql STABLE
 AS $body$
+  WITH beside AS (
+    SELECT other.options::jsonb -> 'event_types' AS types
+    FROM {schema}.queue_declaration own
+    JOIN {schema}.queue_declaration other ON other.options::jsonb -> 'process' = own.options::jsonb -> 'process'
+    WHERE own.consumer = $1 AND other.consumer = $2)
   SELECT EXISTS (
     SELECT
     FROM {schema}.queue_consumer c
     WHERE c.consumer = $2 AND c.renamed_to IS NULL AND (c.is_subscribed OR {schema}.queue_first_declared($2) IS NOT NULL)
-  ) AND NOT EXISTS (
+  ) AND (NOT EXISTS (SELECT FROM beside) OR EXISTS (
     SELECT
-    FROM {schema}.queue_declaration own
-    JOIN {schema}.queue_declaration other ON other.options::jsonb -> 'process' = own.options::jsonb -> 'process'
-    WHERE own.consumer = $1 AND other.consumer = $2)
+    FROM {schema}.queue_consumer c, jsonb_array_elements_text(c.event_types::jsonb) name
+    WHERE c.consumer = $1 AND {schema}.queue_wants($2, name)
+      AND NOT (SELECT bool_or(b.types = 'null' OR b.types @> to_jsonb(name)) FROM beside b)))
 $body$;
 
--- Whether a consumer gets all types that `older` has declared last, or all those of one of its running workers. If both
--- read a broker, their topics count instead.
-CREATE FUNCTION {schema}.queue_covers(consumer text, older text)
-RETURNS boolean
+-- How many event types both consumers want. Two consumers of one broker share none unless they may share a topic.
+CREATE FUNCTION {schema}.queue_count_shared(consumer text, older text)
+RETURNS bigint
 LANGUAGE plpgsql STABLE
 AS $body$
 #variable_conflict use_variable
+DECLARE
+  own_topics   jsonb := nullif({schema}.queue_latest_option(consumer, 'topics'), 'null');
+  other_topics jsonb := nullif({schema}.queue_latest_option(older, 'topics'), 'null');
 BEGIN
-  IF {schema}.queue_latest_option(consumer, 'broker') = {schema}.queue_latest_option(older, 'broker') THEN
-    RETURN ({schema}.queue_latest_option(consumer, 'topics') @> {schema}.queue_latest_option(older, 'topics')) IS NOT FALSE;
+  IF {schema}.queue_latest_option(consumer, 'broker') = {schema}.queue_latest_option(older, 'broker')
+    AND (own_topics || other_topics)::text !~ '[*>]'
+    AND NOT EXISTS (
+      SELECT
+      FROM jsonb_array_elements(own_topics) topic
+      WHERE other_topics @> topic)
+  THEN
+    RETURN 0;
   END IF;
 
   -- No list can have the type `*`, so only a consumer of all types wants it.
-  RETURN EXISTS (
-    SELECT
-    FROM (
-      SELECT {schema}.queue_latest_option(older, 'event_types')
-      UNION
-      SELECT w.event_types::jsonb
-      FROM {schema}.queue_worker w
-      WHERE w.consumer = older AND w.seen_at > now() - interval '15 s'
-    ) declared (types)
-    WHERE (
-      SELECT bool_and({schema}.queue_wants(consumer, name))
-      FROM jsonb_array_elements_text(coalesce(nullif(declared.types, 'null'), '["*"]')) name));
+  RETURN (
+    SELECT count(DISTINCT name)
+    FROM {schema}.queue_consumer c, jsonb_array_elements_text(coalesce(c.event_types, '[]')::jsonb || '["*"]') name
+    WHERE c.consumer IN (consumer, older) AND {schema}.queue_wants(consumer, name) AND {schema}.queue_wants(older, name));
 END $body$;
 
--- An older consumer of which this one may be the new name, or null. Of several, it is the one with the most types.
+-- The older consumer for which a new one must wait, or null. Of several, it is the one that shares the most types.
 CREATE FUNCTION {schema}.queue_find_older(consumer text)
 RETURNS text
 LANGUAGE plpgsql STABLE
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  declared_at   timestamptz := {schema}.queue_first_declared(consumer);
-  is_answered   boolean;
-  is_first_hour boolean;
+  declared_at timestamptz := {schema}.queue_first_declared(consumer);
+  is_answered boolean;
+  is_asked    boolean;
 BEGIN
-  SELECT bool_or(d.consumer = consumer AND d.kind = 'sql'),
-    declared_at < to_timestamp(min(d.first_us) / 1e6) + interval '1 hour'
-  INTO is_answered, is_first_hour
-  FROM {schema}.queue_declaration d;
+  is_answered := EXISTS (
+    SELECT
+    FROM {schema}.queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'sql');
 
-  IF declared_at IS NULL OR is_answered THEN
+  -- Until its lease is closed, only that lease shows that an event was applied.
+  is_asked := EXISTS (SELECT FROM {schema}.queue_consumer c WHERE c.consumer = consumer AND c.may_replace IS NOT NULL)
+    OR EXISTS (SELECT FROM {schema}.queue_counter n WHERE n.first_applied_at < declared_at)
+    OR EXISTS (SELECT FROM {schema}.queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at);
+
+  IF is_answered OR NOT is_asked THEN
     RETURN NULL;
   END IF;
 
-  -- In a database's first hour, its programs start one by one. There is a doubt only once a candidate has run and stopped.
   RETURN (
-    SELECT (array_agg(c.consumer ORDER BY jsonb_array_length(nullif(latest.types, 'null')) DESC, c.consumer))[1]
+    SELECT c.consumer
     FROM {schema}.queue_consumer c
-    CROSS JOIN {schema}.queue_latest_option(c.consumer, 'event_types') latest (types)
+    CROSS JOIN {schema}.queue_first_declared(c.consumer) older (declared)
+    CROSS JOIN {schema}.queue_count_shared(consumer, c.consumer) shared (types)
     WHERE c.consumer <> consumer
       AND c.may_replace IS NULL
-      AND ({schema}.queue_first_declared(c.consumer) < declared_at) IS NOT FALSE
+      AND (older.declared < declared_at) IS NOT FALSE
+      AND shared.types > 0
       AND {schema}.queue_may_replace(consumer, c.consumer)
-      AND {schema}.queue_covers(consumer, c.consumer)
-    HAVING bool_or(NOT is_first_hour OR EXISTS (
-      SELECT
-      FROM {schema}.queue_applied a
-      WHERE a.consumer = c.consumer
-    ) AND NOT EXISTS (
-      SELECT
-      FROM {schema}.queue_worker w
-      WHERE w.consumer = c.consumer AND w.seen_at > now() - interval '5 s')));
+    ORDER BY shared.types DESC, older.declared NULLS FIRST, c.consumer
+    LIMIT 1);
 END $body$;
 
--- Starts a consumer that is new, or looks whether its wait has ended. Returns whether workers may get its events. The
--- caller must not have locked a lane.
+-- Returns whether workers may get the consumer's events. It first starts a new consumer unless that must wait, and goes on
+-- with a change of the consumer's order. The caller must not have locked a lane.
 CREATE FUNCTION {schema}.queue_admit(consumer text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -119,16 +127,17 @@ SET enable_sort = on
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  own   record;
-  older text;
+  own       {schema}.queue_consumer;
+  older     text;
+  next_lane uuid;
 BEGIN
-  SELECT c.is_new, c.may_replace INTO own
+  SELECT c.* INTO own
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
 
-  IF NOT own.is_new AND own.may_replace IS NULL THEN
+  IF NOT own.is_new AND own.may_replace IS NULL AND own.regroup_from IS NULL THEN
     RETURN true;
-  ELSIF {schema}.queue_may_replace(consumer, own.may_replace) THEN
+  ELSIF own.may_replace IS NOT NULL AND own.may_replace = {schema}.queue_find_older(consumer) THEN
     RETURN false;
   END IF;
 
@@ -138,29 +147,35 @@ BEGIN
   FOR UPDATE;
 
   -- A migration can hold this lock for long. The next call then tries again.
-  SELECT c.is_new, c.may_replace, c.is_subscribed INTO own
+  SELECT c.* INTO own
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer
   FOR UPDATE SKIP LOCKED;
 
   IF NOT FOUND THEN
     RETURN false;
-  ELSIF NOT own.is_new AND own.may_replace IS NULL THEN
-    RETURN true;
   END IF;
 
-  -- Sequence order cannot begin in the middle of an aggregate.
-  IF own.is_new AND own.is_subscribed
-    AND {schema}.queue_latest_option(consumer, 'relay') ->> 'order' IS DISTINCT FROM 'sequence'
-  THEN
-    PERFORM {schema}.queue_inherit(consumer);
+  -- A backfill relies on the lanes in which it has found the events.
+  next_lane := own.regroup_from;
+  IF next_lane IS NOT NULL AND NOT own.is_backfilling THEN
+    next_lane := {schema}.queue_regroup(consumer, own.is_ordered, next_lane);
   END IF;
 
-  older := {schema}.queue_find_older(consumer);
+  IF own.is_new OR own.may_replace IS NOT NULL THEN
+    older := {schema}.queue_find_older(consumer);
+  END IF;
+
+  IF own.is_new AND older IS NULL THEN
+    PERFORM {schema}.queue_begin_inheritance(consumer);
+  END IF;
 
   UPDATE {schema}.queue_consumer c
-  SET is_new = false, may_replace = older, revision = c.revision + (older IS DISTINCT FROM own.may_replace)::integer
+  SET is_new = own.is_new AND older IS NOT NULL,
+    may_replace = older,
+    regroup_from = next_lane,
+    revision = c.revision + (older IS DISTINCT FROM own.may_replace)::integer
   WHERE c.consumer = consumer;
 
-  RETURN older IS NULL;
+  RETURN older IS NULL AND next_lane IS NULL;
 END $body$;

@@ -6,7 +6,6 @@
 --       queue_advance()  releases the lanes
 --       queue_count()    updates the totals
 --       queue_pass_over() decides about an event without a handler; see unhandled.sql
---       queue_note_failure() and queue_note_success() start and end a type's wait; see outages.sql
 
 -- Adds to a consumer's totals.
 CREATE FUNCTION {schema}.queue_count(consumer text, failures bigint, ignored bigint)
@@ -87,10 +86,6 @@ DECLARE
   is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
   reason    text;
 BEGIN
-  IF lease.state = 'released' THEN
-    RETURN NULL;
-  END IF;
-
   policy := {schema}.queue_policy(lease.consumer, lease.worker);
   dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
 
@@ -172,13 +167,10 @@ DECLARE
   lanes     uuid[];
   failures  integer;
   unhandled {schema}.queue_lease[];
+  released  {schema}.queue_lease[];
   addresses tid[];
   has_aside boolean;
-
-  -- For outages.sql.
-  failed     {schema}.queue_lease[];
-  has_failed boolean;
-  succeeded  text[];
+  is_first  boolean;                             -- these are the first events that the consumer has applied
 
   -- One element for each run of events that was applied.
   runs       integer := 0;
@@ -208,19 +200,14 @@ BEGIN
         run_firsts[runs] := lease.firsts[run];
         run_lasts[runs] := lease.lasts[run];
       END LOOP;
+    ELSIF lease.state = 'released' THEN
+      released := released || lease;
     ELSE
       CASE {schema}.queue_record(lease)
         WHEN 'failure' THEN failures := coalesce(failures, 0) + 1;
         WHEN 'unhandled' THEN unhandled := unhandled || lease;
         ELSE NULL;
       END CASE;
-
-      -- A conflict with another transaction defers an event for at most 100 ms.
-      IF cardinality(lease.lanes) = 1 AND lease.firsts = lease.lasts AND (
-        lease.state = 'failed' OR lease.state = 'deferred' AND lease.retry_at > clock_timestamp() + interval '100 ms'
-      ) THEN
-        failed := failed || lease;
-      END IF;
     END IF;
   END LOOP;
 
@@ -244,13 +231,9 @@ BEGIN
       GROUP BY 2, 3)
     SELECT array_agg(a.ctid),
       EXISTS (SELECT FROM {schema}.queue_unhandled u WHERE u.consumer = consumer),
-      EXISTS (SELECT FROM {schema}.queue_outage o WHERE o.consumer = consumer)
-    INTO addresses, has_aside, has_failed
+      NOT EXISTS (SELECT FROM {schema}.queue_counter n WHERE n.consumer = consumer AND n.first_applied_at IS NOT NULL)
+    INTO addresses, has_aside, is_first
     FROM applied a;
-
-    IF has_failed OR failed IS NOT NULL THEN
-      succeeded := ARRAY(SELECT left(e.event_type, 255) FROM {schema}.queue e WHERE e.ctid = ANY (addresses));
-    END IF;
 
     DELETE FROM {schema}.queue e
     WHERE e.ctid = ANY (addresses);
@@ -262,6 +245,16 @@ BEGIN
   END IF;
   PERFORM {schema}.queue_advance(consumer, lanes);
 
+  -- The leases that a pause has cut off stay ahead of the event that has paused the consumer.
+  IF released IS NOT NULL THEN
+    FOREACH lease IN ARRAY released LOOP
+      UPDATE {schema}.queue_lane l
+      SET due_at = lease.taken_at
+      WHERE l.consumer = consumer AND l.lane = ANY (lease.lanes) AND l.due_at = now()
+        AND (SELECT c.paused_until FROM {schema}.queue_consumer c WHERE c.consumer = consumer) > lease.taken_at;
+    END LOOP;
+  END IF;
+
   IF has_aside THEN
     FOR run IN 1..runs LOOP
       PERFORM {schema}.queue_mark_overtaken(consumer, run_lanes[run], run_lasts[run]);
@@ -272,16 +265,11 @@ BEGIN
     PERFORM {schema}.queue_count(consumer, failures, 0);
   END IF;
 
-  IF failed IS NOT NULL THEN
-    PERFORM {schema}.queue_lock_counter(consumer);
-
-    FOREACH lease IN ARRAY failed LOOP
-      PERFORM {schema}.queue_note_failure(consumer, lease.lanes[1], lease.firsts[1]);
-    END LOOP;
-  END IF;
-
-  IF succeeded IS NOT NULL THEN
-    PERFORM {schema}.queue_note_success(consumer, succeeded);
+  IF is_first THEN
+    INSERT INTO {schema}.queue_counter AS n (consumer, first_applied_at)
+    VALUES (consumer, run_times[1])
+    ON CONFLICT ON CONSTRAINT queue_counter_pkey DO UPDATE
+    SET first_applied_at = least(n.first_applied_at, excluded.first_applied_at);
   END IF;
 
   IF unhandled IS NOT NULL THEN

@@ -35,7 +35,8 @@ END $body$;
 --
 -- `events` is a JSON array of the leased events. `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for
 -- which the worker's leases are safe without another call. The first call, and one about every five seconds, also has
--- `warnings`.
+-- `warnings`. While a handler has paused the consumer, `paused` has the reason, and the worker returns the leases that it has
+-- not started. Beside `is_drained`, `obstacle` says why the run has failed; see draining.sql.
 --
 -- `status` has `wait_ms` if a worker that listens has no reason to call for that long, unless it is notified or a lease
 -- fails. The leases that it finishes meanwhile can wait for its next call.
@@ -61,7 +62,10 @@ DECLARE
   lost     text[] := '{}';
   drained  boolean;
   served   record;
-  warnings json;
+  warnings jsonb;
+  paused   text;
+  awaited  record;
+  obstacle text;
 
   -- A worker that ends when the queue is empty would never have run for five minutes.
   skips_downtime boolean := NOT given @> '{"until_empty": true}';
@@ -114,19 +118,39 @@ BEGIN
         WHERE s.id = running.id::uuid AND s.state = 'open'));
   END IF;
 
-  IF given -> 'until_empty' = 'true' THEN
-    drained := events = '[]' AND held::jsonb = '{}' AND NOT {schema}.queue_wake(consumer);
+  -- A paused consumer's reply has no events, so a busy one saves this statement.
+  IF events = '[]' AND served.wait_ms IS NULL THEN
+    SELECT c.pause_reason INTO paused
+    FROM {schema}.queue_consumer c
+    WHERE c.consumer = consumer AND c.paused_until > now();
+  END IF;
+
+  -- The queue is read after the outbox, so that no event can pass between the two.
+  IF given -> 'until_empty' = 'true' AND events = '[]' AND held::jsonb = '{}' THEN
+    awaited := {schema}.queue_await_events(consumer, worker::uuid);
+    obstacle := awaited.obstacle;
+
+    drained := NOT awaited.must_wait AND NOT {schema}.queue_wake(consumer);
     drained := drained AND {schema}.is_drained(consumer) AND NOT EXISTS (
       SELECT
       FROM {schema}.queue_worker w
-      JOIN {schema}.queue_consumer c ON c.consumer = w.consumer AND NOT c.is_paused
+      JOIN {schema}.queue_consumer c ON c.consumer = w.consumer AND NOT c.is_paused AND paused IS NULL
       CROSS JOIN {schema}.queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
       WHERE w.consumer = consumer AND w.id = worker::uuid);
+
+    -- What has arrived is applied first, unless the obstacle keeps the workers from it.
+    drained := drained OR obstacle IS NOT NULL AND (
+      SELECT c.may_replace IS NOT NULL OR {schema}.queue_is_copy()
+      FROM {schema}.queue_consumer c
+      WHERE c.consumer = consumer);
   END IF;
 
   -- A change to the declarations can make events return in this call, and its reply must say so.
-  IF served.is_revised OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at THEN
-    SELECT coalesce(json_agg(w), '[]') INTO warnings
+  IF served.is_revised OR paused IS NOT NULL
+    OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at
+  THEN
+    SELECT coalesce(jsonb_agg(to_jsonb(w) || CASE w.code WHEN 'other_sink' THEN '{"level": "error"}' ELSE '{}' END::jsonb), '[]')
+    INTO warnings
     FROM {schema}.queue_warnings(consumer, worker::uuid) w;
   END IF;
 
@@ -136,6 +160,8 @@ BEGIN
     ',"is_drained":', (drained IS TRUE)::text,
     ',"lease_ms":', greatest(served.lease_ms, 3000) - 900,
     ',"wait_ms":' || served.wait_ms::text,
+    ',"paused":' || to_json(paused)::text,
+    ',"obstacle":' || CASE WHEN drained THEN to_json(obstacle)::text END,
     ',"warnings":' || warnings::text, '}');
   COMMIT;
 END $body$;

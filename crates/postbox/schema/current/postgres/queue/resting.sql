@@ -108,8 +108,7 @@ BEGIN
   END LOOP;
 END $body$;
 
--- Makes up to 1,000 lanes due for each version that must no longer rest, and reviews the outages. Returns whether either has
--- left the workers something to do.
+-- Makes up to 1,000 lanes due for each version that must no longer rest. Returns whether there was such a version.
 CREATE FUNCTION {schema}.queue_wake(consumer text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -121,7 +120,6 @@ AS $body$
 #variable_conflict use_variable
 DECLARE
   rests_at timestamptz;
-  is_owed  boolean := {schema}.queue_review_outages(consumer);
 BEGIN
   FOR rests_at IN
     SELECT r.rests_at
@@ -140,5 +138,5 @@ BEGIN
       FOR UPDATE SKIP LOCKED));
   END LOOP;
 
-  RETURN FOUND OR is_owed;
+  RETURN FOUND;
 END $body$;

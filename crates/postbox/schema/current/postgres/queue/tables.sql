@@ -36,20 +36,32 @@ CREATE TABLE {schema}.queue_consumer (
   revision       bigint  NOT NULL DEFAULT 1,
 
   -- Workers get no events while one of these is set; see new_consumers.sql.
-  is_new         boolean NOT NULL DEFAULT false,                  -- queue_admit() has not seen it yet
-  may_replace    text COLLATE "C",                                -- the older consumer of which it may be the new name
+  is_new         boolean NOT NULL DEFAULT false,                  -- queue_admit() has not started it yet
+  may_replace    text COLLATE "C",                                -- the older consumer whose handlers it may have taken over
 
   rate           text,                                            -- such as `14/s`; see rate.sql
-  is_backfilling boolean NOT NULL DEFAULT false                   -- it stays paused until a backfill has finished
+  is_backfilling boolean NOT NULL DEFAULT false,                  -- it stays paused until a backfill has finished
+
+  -- The pause that a handler has asked for; see pauses.sql. `is_paused` is an operator's.
+  paused_until   timestamptz,
+  pause_reason   text,
+
+  -- See order.sql.
+  is_ordered     boolean NOT NULL DEFAULT true,                   -- false if each event has a lane of its own
+  regroup_from   uuid,                                            -- after a change of that: the first lane that is not moved yet
+
+  split_into     text                                             -- JSON: the time of its last split, and each part's types
 );
 
 -- When the first event of each type arrived; see new_types.sql.
 CREATE TABLE {schema}.queue_type (
   event_type text COLLATE "C" PRIMARY KEY,
-  first_at   timestamptz NOT NULL DEFAULT now()
+  first_at   timestamptz NOT NULL DEFAULT now(),
+  consumers  text                                -- those that have received the type, each between two line feeds
 );
 
--- The events of new types, for the consumers that do not exist yet. A relay deletes a row after an hour.
+-- The events of new types, for the consumers that do not exist yet. A relay deletes a row after an hour, unless a new
+-- consumer has yet to inherit it.
 CREATE TABLE {schema}.queue_future (
   id             bigint GENERATED ALWAYS AS IDENTITY,  -- the order of delivery
   stored_at      timestamptz NOT NULL,
@@ -64,10 +76,13 @@ CREATE TABLE {schema}.queue_future (
   aggregate_id   text        NOT NULL,
   content_type   text        NOT NULL,
   headers        json,                                 -- null if the event was too large to be stored here
-  payload        bytea
+  payload        bytea,
+  published_at   timestamptz
 );
 
 CREATE INDEX queue_future_age ON {schema}.queue_future (stored_at);
+
+CREATE INDEX queue_future_lane ON {schema}.queue_future (event_type, lane, id);
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
 -- replica takes nothing away from a new one. Only set_consumer() removes a type or a topic.
@@ -169,6 +184,10 @@ CREATE TABLE {schema}.queue (
   digest         bigint,                         -- as in the inbox, whose row can expire first
   history        text,                           -- the recent failures, as in the outbox's table `held`
   discarded_by   text,                           -- the operator who has discarded the event, and the reason
+  published_at   timestamptz,                    -- when it was written to the outbox; null if its message does not say
+  is_backfill    boolean     NOT NULL DEFAULT false,
+  is_repeat      boolean     NOT NULL DEFAULT false,  -- a rebuild delivers it again, so its handler publishes nothing
+  aggregate_lane uuid,                           -- while it has a lane of its own, that of its aggregate; see order.sql
   PRIMARY KEY (consumer, lane, id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 
@@ -185,33 +204,37 @@ WHERE state = 'aside';
 CREATE INDEX queue_past ON {schema}.queue (consumer, event_id)
 WHERE last_outcome = 'past';
 
--- One row for each type whose events have found no handler, or are kept. A transaction locks the consumer's row in
--- queue_counter before it changes these rows.
+-- One row for each type whose events have found no handler, are kept, or can be inherited. A transaction locks the
+-- consumer's row in queue_counter before it changes these rows.
 CREATE TABLE {schema}.queue_unhandled (
-  consumer    text COLLATE "C" NOT NULL,
-  event_type  text        NOT NULL,
-  since       timestamptz NOT NULL DEFAULT now(),
-  lane        uuid,                               -- with `id`, the event that has had no handler since then
-  id          bigint,
-  is_reported boolean     NOT NULL DEFAULT false, -- a worker that declares no types got an event, and had no handler
-  aside_at    timestamptz,                        -- when an event last stepped aside
-  return_from uuid,                               -- the lane at which queue_return() continues
+  consumer        text COLLATE "C" NOT NULL,
+  event_type      text        NOT NULL,
+  since           timestamptz NOT NULL DEFAULT now(),
+  lane            uuid,                               -- with `id`, the event that has had no handler since then
+  id              bigint,
+  is_reported     boolean     NOT NULL DEFAULT false, -- a worker that declares no types got an event, and had no handler
+  aside_at        timestamptz,                        -- when an event last stepped aside
+  return_from     uuid,                               -- the lane at which queue_return() continues
+
+  -- See inheritance.sql.
+  inherit_through bigint,                             -- the last id in queue_future; null if nothing is left to inherit
+  inherited_lane  uuid,                               -- with `inherited_id`, the end of the last page
+  inherited_id    bigint,
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
 
--- One row for each type whose latest attempts have all failed; see outages.sql. A transaction locks the consumer's row in
--- queue_counter before it changes these rows.
+-- Always empty. The commands and relays of release 0.7.0 read it.
 CREATE TABLE {schema}.queue_outage (
   consumer   text COLLATE "C" NOT NULL,
-  event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
-  lanes      uuid[]      NOT NULL,               -- the lanes of those attempts, until the type waits
-  lane       uuid        NOT NULL,               -- with `id`, the event that has failed last
+  event_type text COLLATE "C" NOT NULL,
+  lanes      uuid[]      NOT NULL,
+  lane       uuid        NOT NULL,
   id         bigint      NOT NULL,
   failed_at  timestamptz NOT NULL DEFAULT now(),
-  since      timestamptz,                        -- null until the type waits
-  probe      uuid,                               -- the only lane that may run meanwhile
+  since      timestamptz,
+  probe      uuid,
   probed_at  timestamptz,
-  retried_at timestamptz,                        -- the last probe with an event that had failed before
+  retried_at timestamptz,
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
 
@@ -222,7 +245,7 @@ CREATE TABLE {schema}.queue_outage (
 -- therefore includes `head`. A lane still has only one row, because whoever adds one has locked the receiver's row.
 CREATE TABLE {schema}.queue_lane (
   head     bigint NOT NULL,                      -- no event in the lane has a lower id
-  due_at   timestamptz DEFAULT now(),            -- null while leased, infinity while blocked; see resting.sql and outages.sql
+  due_at   timestamptz DEFAULT now(),            -- null while leased, infinity while blocked; see resting.sql
   lane     uuid   NOT NULL,
   consumer text COLLATE "C" NOT NULL,
   CONSTRAINT queue_lane_head PRIMARY KEY (consumer, lane, head)
@@ -265,7 +288,8 @@ CREATE TABLE {schema}.queue_lease (
   taken_at       timestamptz NOT NULL DEFAULT now(),
   refuses_commit boolean     NOT NULL DEFAULT false,   -- the consumer's policy, or the worker is strict
   is_trial       boolean     NOT NULL DEFAULT false,   -- its event was abandoned before; see queue_lease_due()
-  started_by     xid8                                  -- the transaction that called begin_lease()
+  started_by     xid8,                                 -- the transaction that called begin_lease()
+  is_repeat      boolean     NOT NULL DEFAULT false    -- as in all of its events
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);
 
 -- The table has no primary key, so its updates would otherwise fail in a database that publishes all tables.
@@ -288,19 +312,20 @@ WHERE ended_at IS NOT NULL;
 
 -- Each worker's last heartbeat.
 CREATE TABLE {schema}.queue_worker (
-  consumer    text COLLATE "C" NOT NULL,
-  id          uuid        NOT NULL,
-  name        text        NOT NULL,
-  concurrency integer     NOT NULL,
-  held        jsonb       NOT NULL,              -- see dispatch_leases()
-  started_at  timestamptz NOT NULL DEFAULT now(),
-  seen_at     timestamptz NOT NULL,
-  due_from    timestamptz NOT NULL,              -- at seen_at, no lane was due before this; infinity in a copy
-  event_types text,                              -- the result of queue_types_of()
-  revision    bigint,                            -- the consumer's revision at that time
-  timeout_ms  integer,                           -- as it has declared; 0 if its handlers have no time limit
-  refused     jsonb,                             -- the versions that it has no handler for; see resting.sql
-  rate        text,                              -- as it has declared
+  consumer     text COLLATE "C" NOT NULL,
+  id           uuid        NOT NULL,
+  name         text        NOT NULL,
+  concurrency  integer     NOT NULL,
+  held         jsonb       NOT NULL,             -- see dispatch_leases()
+  started_at   timestamptz NOT NULL DEFAULT now(),
+  seen_at      timestamptz NOT NULL,
+  due_from     timestamptz NOT NULL,             -- at seen_at, no lane was due before this; infinity in a copy
+  event_types  text,                             -- the result of queue_types_of()
+  revision     bigint,                           -- the consumer's revision at that time
+  timeout_ms   integer,                          -- as it has declared; 0 if its handlers have no time limit
+  refused      jsonb,                            -- the versions that it has no handler for; see resting.sql
+  rate         text,                             -- as it has declared
+  delivered_at timestamptz,                      -- by then, the stream had sent all from before its start; see draining.sql
   PRIMARY KEY (consumer, id)
 ) WITH (fillfactor = 20);
 
@@ -323,11 +348,13 @@ CREATE TABLE {schema}.queue_applied (
 
 -- Totals for operators. A transaction locks this row after its lanes.
 CREATE TABLE {schema}.queue_counter (
-  consumer text COLLATE "C" PRIMARY KEY,
-  failures bigint NOT NULL DEFAULT 0,
-  ignored  bigint NOT NULL DEFAULT 0,            -- events whose type the consumer does not list
-  late_at  timestamptz,                          -- when an event last returned late
-  paced_us bigint NOT NULL DEFAULT 0             -- see rate.sql
+  consumer         text COLLATE "C" PRIMARY KEY,
+  failures         bigint NOT NULL DEFAULT 0,
+  ignored          bigint NOT NULL DEFAULT 0,    -- events whose type the consumer does not list
+  late_at          timestamptz,                  -- when an event last returned late
+  paced_us         bigint NOT NULL DEFAULT 0,    -- see rate.sql
+  first_applied_at timestamptz,                  -- see new_consumers.sql
+  caught_up_us     bigint                        -- the receiver has stored all messages that the broker had at this time
 ) WITH (fillfactor = 20);
 
 -- The log of admin operations: retries, discards, pauses, seeks, and changes to the list of consumers.

@@ -2,7 +2,7 @@
 --
 --   take(consumer, max)                        in a transaction of its own; returns events and their lease
 --   BEGIN; complete(lease); handler; COMMIT    at any isolation level
---   fail(lease, error) or defer(lease, ..)     after a rollback
+--   fail(lease, error) or defer(lease, ..)     after a rollback; or pause_consumer(), in pauses.sql
 
 -- Leases up to `max` events, from the lanes that have been due for longest. Apply them in the order returned, in one
 -- transaction.
@@ -43,9 +43,9 @@ DECLARE
   types   jsonb;                                 -- see queue_types_of()
   late    text[];                                -- see queue_returning()
   passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over, or park
+  passes  integer := 500;                        -- how many more of those this call may pass over
   taken   integer := 0;
-  waits   boolean;                               -- see outages.sql
+  repeats boolean;                               -- whether the batch's events are repeats
 
   -- A FOR loop would read ahead, and lock lanes that it does not need.
   due CURSOR FOR
@@ -64,7 +64,7 @@ BEGIN
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c.lease_ms, c.is_paused, c.event_types, c.is_new, c.may_replace, c.rate INTO policy
+  SELECT c.lease_ms, c.is_paused, c.paused_until, c.event_types, c.is_new, c.may_replace, c.regroup_from, c.rate INTO policy
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
   IF NOT FOUND THEN
@@ -76,7 +76,7 @@ BEGIN
   -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
   PERFORM set_config('synchronous_commit', 'off', true);
 
-  IF policy.is_new OR policy.may_replace IS NOT NULL THEN
+  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
     policy.is_paused := NOT {schema}.queue_admit(consumer) OR policy.is_paused;
   END IF;
 
@@ -87,7 +87,7 @@ BEGIN
     PERFORM {schema}.queue_expire(consumer);
   END IF;
 
-  IF policy.is_paused OR {schema}.queue_is_copy() THEN
+  IF policy.is_paused OR policy.paused_until > now() OR {schema}.queue_is_copy() THEN
     RETURN;
   END IF;
 
@@ -95,11 +95,13 @@ BEGIN
     types := {schema}.queue_types_of(consumer, NULL);
   END IF;
 
-  SELECT ARRAY(SELECT * FROM {schema}.queue_returning(consumer, types, NULL)),
-    EXISTS (SELECT FROM {schema}.queue_outage o WHERE o.consumer = consumer AND o.since IS NOT NULL)
-  INTO late, waits;
+  late := ARRAY(SELECT * FROM {schema}.queue_returning(consumer, types, NULL));
 
   IF late <> '{}' THEN
+    IF NOT {schema}.queue_inherit_page(consumer, late) THEN
+      RETURN;
+    END IF;
+
     PERFORM {schema}.queue_return(consumer, late, max);
   END IF;
 
@@ -108,7 +110,6 @@ BEGIN
   END IF;
 
   OPEN due;
-  <<filling>>
   WHILE room > 0 AND passes > 0 LOOP
     FETCH due INTO this;
     EXIT WHEN NOT FOUND;
@@ -133,16 +134,10 @@ BEGIN
         EXIT;
       END IF;
 
-      IF waits AND this.lane IS DISTINCT FROM lanes[runs] THEN
-        IF {schema}.queue_park(event) THEN
-          passes := passes - 1;
-          CONTINUE filling;
-        END IF;
-      END IF;
-
-      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
+      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB. Repeats do not
+      -- share a transaction with first deliveries.
       bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
+      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216 OR event.is_repeat <> repeats) THEN
         room := 0;
         EXIT;
       ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
@@ -152,6 +147,7 @@ BEGIN
         lease := coalesce(lease, gen_random_uuid());
       END IF;
       lasts[runs] := event.id;
+      repeats := event.is_repeat;
 
       event_id := event.event_id;
       event_type := event.event_type;
@@ -196,8 +192,8 @@ BEGIN
   END IF;
 
   IF runs > 0 THEN
-    INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
+    INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, is_repeat, expires_at)
+    VALUES (lease, consumer, lanes, firsts, lasts, repeats, clock_timestamp() + policy.lease_ms * interval '1 ms');
   END IF;
 END $body$;
 
@@ -212,11 +208,12 @@ AS $body$
 DECLARE
   taker   xid8;
   address text;
+  repeats boolean;
 BEGIN
   UPDATE {schema}.queue_lease s
   SET state = 'done', ended_at = clock_timestamp()
   WHERE s.id = lease AND s.state = 'open'
-  RETURNING s.taken_by, s.ctid INTO taker, address;
+  RETURNING s.taken_by, s.ctid, s.is_repeat INTO taker, address, repeats;
 
   IF NOT FOUND THEN
     RAISE EXCEPTION 'lease % has ended', lease
@@ -228,6 +225,11 @@ BEGIN
 
   -- For queue_readmit().
   address := set_config('postbox.lease_row', address, true);
+
+  -- For publish().
+  IF repeats THEN
+    PERFORM set_config('postbox.is_repeat', 'on', true);
+  END IF;
 END $body$;
 
 -- Call this after the rollback. Returns false if the lease had already ended, perhaps because a commit that seemed to

@@ -216,13 +216,33 @@ SET enable_sort = off
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  marked bigint;
+  marked    bigint;
+  inherited uuid[];
 BEGIN
+  -- The lane's events that the consumer has yet to inherit are overtaken too.
+  SELECT array_agg(f.event_id) INTO inherited
+  FROM {schema}.queue_unhandled u
+  CROSS JOIN LATERAL (
+    SELECT f.event_id
+    FROM {schema}.queue_future f
+    WHERE f.event_type = u.event_type COLLATE "C" AND f.lane = lane AND f.id <= least(u.inherit_through, applied)
+      AND (
+        SELECT true
+        FROM {schema}.inbox i
+        WHERE i.event_id = f.event_id AND i.consumer = consumer) IS NULL
+    ORDER BY f.id) f
+  WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL;
+
+  IF inherited IS NOT NULL THEN
+    PERFORM {schema}.queue_lock_counter(consumer);
+    PERFORM {schema}.queue_inherit_events(consumer, inherited);
+  END IF;
+
   -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
   SELECT e.id INTO marked
   FROM {schema}.queue e
   WHERE e.consumer = consumer AND e.lane = lane AND e.id < applied
-    AND concat(e.state) = 'aside' AND e.last_outcome = 'overtaken'
+    AND concat(e.state) = 'aside' AND e.last_outcome = 'overtaken' AND inherited IS NULL
   ORDER BY e.id DESC
   LIMIT 1;
 

@@ -30,19 +30,13 @@ DECLARE
   unhandled record;
   events    bigint;
 BEGIN
-  IF {schema}.queue_is_copy() THEN
-    code := 'copy';
-    subject := '';
-    text := format(
-      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
-      name);
+  FOR code, subject, text IN SELECT * FROM {schema}.queue_mistakes(consumer, worker) LOOP
     RETURN NEXT;
-    RETURN;
-  END IF;
 
-  RETURN QUERY
-  SELECT *
-  FROM {schema}.queue_mistakes(consumer, worker);
+    IF code = 'copy' THEN
+      RETURN;
+    END IF;
+  END LOOP;
 
   PERFORM
   FROM {schema}.queue_counter c
@@ -59,19 +53,14 @@ BEGIN
     RETURN NEXT;
   END IF;
 
-  FOR subject IN
-    SELECT o.event_type
-    FROM {schema}.queue_outage o
-    WHERE o.consumer = consumer AND o.since IS NOT NULL
-    LIMIT 100
-  LOOP
-    code := 'outage';
-    text := format(
-      'the events of the type %s keep failing in consumer %s, so they wait until one of them succeeds; hint: '
-        || '`postbox status` shows the error',
-      {schema}.queue_quote(subject), name);
-    RETURN NEXT;
-  END LOOP;
+  RETURN QUERY
+  SELECT 'paused', '', format(
+    'a handler has paused consumer %1$s until %2$s: %3$s; hint: to go on earlier, run `postbox resume %1$s`',
+    name,
+    to_char(c.paused_until AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' ', 'g'))
+  FROM {schema}.queue_consumer c
+  WHERE c.consumer = consumer AND c.paused_until > now();
 
   FOR subject IN SELECT DISTINCT f.worker FROM {schema}.queue_frozen(consumer, '15 s') f LOOP
     code := 'frozen';
