@@ -28,22 +28,12 @@ pub struct Work {
     pub unhandled: u64,
     /// The number of events that have stepped aside, for each type.
     pub aside: BTreeMap<String, u64>,
-    /// The types that wait, because their handlers keep failing.
-    pub outages: Vec<Outage>,
     /// The total of failed attempts.
     pub failures: u64,
     /// The total of events that were dropped because the consumer's `event_types` does not list their type.
     pub ignored: u64,
     /// Whether an event has been due for `SILENCE_MAX`, or has a lease.
     pub(super) needs_worker: bool,
-}
-
-#[derive(Clone, Debug, PartialEq)]
-pub struct Outage {
-    pub event_type: String,
-    pub duration: Duration,
-    /// The error of the last attempt, unless its event is gone.
-    pub error: Option<String>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
@@ -56,11 +46,18 @@ pub struct WorkerStatus {
     /// The leases of that heartbeat, each with the milliseconds that it had run, if it had started.
     held: HashMap<String, Option<u64>>,
     id: String,
+    /// The time limit of its handlers, or zero without one.
+    timeout: Duration,
 }
 
 impl WorkerStatus {
+    /// A silent worker is listed only while it holds a lease, whose handler may be using its only connection.
     pub fn is_alive(&self) -> bool {
-        self.last_seen < SILENCE_MAX
+        self.last_seen < SILENCE_MAX + self.timeout
+    }
+
+    fn is_silent(&self) -> bool {
+        self.last_seen >= SILENCE_MAX
     }
 }
 
@@ -87,7 +84,6 @@ impl Queue {
     pub(super) async fn work(&self, consumer: &str) -> Result<Work, SourceError> {
         let name = self.dialect.literal(consumer);
         let mut work = self.totals(&name).await?;
-        work.outages = self.outages(&name).await?;
 
         let leases = self.query(ACTION, self.open_leases_sql(&name)).await?;
         let leases = leases.iter().map(OpenLease::read).collect::<Result<Vec<_>, SourceError>>()?;
@@ -98,7 +94,7 @@ impl Queue {
             .iter()
             .map(read_worker)
             .collect::<Result<_, SourceError>>()?;
-        work.workers.retain(|worker| worker.is_alive() || leases.iter().any(|lease| lease.is_of(worker)));
+        work.workers.retain(|worker| !worker.is_silent() || leases.iter().any(|lease| lease.is_of(worker)));
         work.needs_worker |= !leases.is_empty();
 
         work.running = leases.into_iter().filter_map(|lease| lease.running(&work.workers)).collect();
@@ -139,24 +135,6 @@ impl Queue {
         })
     }
 
-    /// Leaves out a wait that the next worker would end, because nothing has failed for ten minutes.
-    async fn outages(&self, name: &str) -> Result<Vec<Outage>, SourceError> {
-        let read_outages = format!(
-            "SELECT o.event_type, {duration},
-               (SELECT e.error FROM {schema}.queue e WHERE e.consumer = o.consumer AND e.lane = o.lane AND e.id = o.id)
-             FROM {schema}.queue_outage o
-             WHERE o.consumer = {name} AND o.since IS NOT NULL AND o.failed_at > {now} - INTERVAL '10' MINUTE
-             ORDER BY o.event_type",
-            duration = self.age_sql("o.since"),
-            schema = self.schema,
-            now = self.now_sql(),
-        );
-
-        let outage =
-            |row: &Row| Ok(Outage { event_type: row.text(0), duration: age(row, 1)?, error: row.optional_string(2) });
-        self.query(ACTION, read_outages).await?.iter().map(outage).collect()
-    }
-
     /// Selects what [`read_worker`] reads.
     fn workers_sql(&self, name: &str) -> String {
         let schema = &self.schema;
@@ -164,7 +142,7 @@ impl Queue {
         let uptime = self.age_sql("started_at");
         let last_seen = self.age_sql("seen_at");
         format!(
-            "SELECT {id}, name, concurrency, {uptime}, {last_seen}, held
+            "SELECT {id}, name, concurrency, {uptime}, {last_seen}, held, coalesce(timeout_ms, 0)
              FROM {schema}.queue_worker
              WHERE consumer = {name}
              ORDER BY name"
@@ -223,6 +201,7 @@ fn read_worker(row: &Row) -> Result<WorkerStatus, SourceError> {
         concurrency: row.int(2)?.unsigned_abs(),
         uptime: age(row, 3)?,
         last_seen: age(row, 4)?,
+        timeout: Duration::from_millis(row.int(6)?.unsigned_abs()),
         held: serde_json::from_str(&row.text(5)).unwrap_or_default(), // one worker's mistake must not hide the others
     })
 }
@@ -255,7 +234,7 @@ impl OpenLease {
     /// started. Any other lease counts from the time that it was taken.
     fn running(self, workers: &[WorkerStatus]) -> Option<Running> {
         let worker = workers.iter().find(|worker| self.is_of(worker));
-        let duration = match worker.filter(|worker| worker.is_alive()) {
+        let duration = match worker.filter(|worker| !worker.is_silent()) {
             Some(worker) => {
                 let running_ms = worker.held.get(&self.id).copied().flatten()?;
                 Duration::from_millis(running_ms) + worker.last_seen

@@ -38,9 +38,10 @@ function needsReceiver({ from }) {
 }
 
 /** @param {Consumer} consumer */
-function consumerBadges({ paused, may_replace, late }) {
+function consumerBadges({ paused, handler_pause, may_replace, late }) {
   return [
     paused && badge("warning", "paused"),
+    handler_pause && badge("warning", "paused by a handler"),
     may_replace !== null && badge("failing", "waits for an answer"),
     late > 0 && badge("warning", `${number(late)} late`),
   ];

@@ -82,6 +82,8 @@ interface Consumer {
   duplicates: number;
   last_applied_s: number | null;
   paused: Pause | null;
+  handler_pause: { reason: string; until: string } | null;
+  never_arrived: string[];
   is_copy: boolean;
   may_replace: string | null;
   lacks_worker: boolean;

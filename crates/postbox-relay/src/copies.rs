@@ -15,7 +15,7 @@ const READ: &str = "find what the copy has inherited";
 const DELETE: &str = "delete what the copy has inherited";
 
 /// The consumers' tables that are emptied, in the order in which workers lock them.
-const CONSUMER_TABLES: [&str; 11] = [
+const CONSUMER_TABLES: [&str; 10] = [
     "queue_topic",
     "queue_lease",
     "queue",
@@ -25,7 +25,6 @@ const CONSUMER_TABLES: [&str; 11] = [
     "queue_ignored",
     "queue_unhandled",
     "queue_future",
-    "queue_outage",
     "inbox_dead",
 ];
 

@@ -235,7 +235,7 @@ impl Startup {
 }
 
 /// Fails if the stream would leave a subscriber without events.
-async fn require_served_subscribers(stream: &str, settings: Arc<Settings>) -> Result<(), SourceError> {
+pub(crate) async fn require_served_subscribers(stream: &str, settings: Arc<Settings>) -> Result<(), SourceError> {
     if stream != MAIN_STREAM {
         return Ok(());
     }

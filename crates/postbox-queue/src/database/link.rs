@@ -5,7 +5,7 @@ use super::queue::{Queue, with_queue_hint};
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Connection, Purpose, Row};
 use postbox_engine::SourceError;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::sync::{Mutex, OnceCell};
@@ -27,6 +27,8 @@ pub struct Link {
     pub(crate) queued_topics: Mutex<HashMap<String, QueuedTopics>>,
     /// Until when each event type is new.
     pub(crate) new_until: std::sync::Mutex<HashMap<String, tokio::time::Instant>>,
+    /// By consumer, the types of which the database knows that they have arrived.
+    pub(crate) arrived: std::sync::Mutex<HashMap<String, HashSet<String>>>,
     has_ledger: AtomicBool,
     has_horizon_table: AtomicBool,
     is_verified: AtomicBool,
@@ -51,6 +53,7 @@ impl Link {
             postgres_cache: OnceCell::new(),
             queued_topics: Mutex::default(),
             new_until: std::sync::Mutex::default(),
+            arrived: std::sync::Mutex::default(),
             has_ledger: false.into(),
             has_horizon_table: false.into(),
             is_verified: false.into(),

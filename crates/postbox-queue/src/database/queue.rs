@@ -20,6 +20,9 @@ pub(crate) const KEPT_REASON: &str = "its type is new, so it is kept for a handl
 /// The condition for a row of the table `queue` whose event is waiting in its lane.
 pub(crate) const IN_LANE: &str = "state IN ('new', 'suspect', 'dead')";
 
+/// A new consumer's ids begin after this one. The lower ones are for the events that it inherits.
+pub(crate) const OWN_IDS_FROM: i64 = 100_000_000_000;
+
 /// The queue in one database, as far as it concerns some of its consumers. Clones share their connection.
 #[derive(Clone)]
 pub struct Queue {
@@ -183,9 +186,14 @@ impl Queue {
              VALUES ({name})
              {or_keep};
              UPDATE {schema}.queue_receiver
-             SET last_id = (SELECT coalesce(max(id), 0) FROM {schema}.queue WHERE consumer = {name})
+             SET last_id = (SELECT greatest(coalesce(max(id), 0), {OWN_IDS_FROM}) FROM {schema}.queue WHERE consumer = {name})
              WHERE consumer = {name} AND last_id = 0"
         )
+    }
+
+    /// Stores the order that a consumer's declarations ask for. `name` is a literal.
+    pub(crate) fn choose_order_sql(&self, name: &str) -> String {
+        format!("{} {}.queue_choose_order({name})", self.call_sql(), self.schema)
     }
 
     /// The statement that records the outcomes of the workers' ended leases, and releases their lanes. `name` is the

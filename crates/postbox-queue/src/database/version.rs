@@ -36,7 +36,7 @@ impl Queue {
 
         let outdated = Outdated { installed, needed };
         let message = format!(
-            "schema {}: {outdated}; hint: run `postbox migrate`, and see \"Upgrading from 0.6.0\" in the changelog",
+            "schema {}: {outdated}; hint: run `postbox migrate`, and see \"Upgrading from 0.7.0\" in the changelog",
             self.schema
         );
         Err(SourceError::new(SourceErrorKind::Unavailable, message).caused_by(outdated))

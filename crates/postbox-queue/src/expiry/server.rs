@@ -19,6 +19,8 @@ const MYSQL_HORIZONS: i32 = 4;
 const REQUESTS_PER_CALL: i64 = 1_000;
 /// This keeps a statement to some tens of milliseconds.
 const ROWS_PER_STATEMENT: usize = 5_000;
+/// A batch that a new consumer has just missed is stored for future consumers within this time.
+const BATCH_TIME_MAX: Duration = Duration::from_secs(120);
 /// PostgreSQL's inbox has no index on its time, so a check reads a sample of this size.
 const SAMPLE_BYTES: u64 = 16 << 20;
 
@@ -215,15 +217,42 @@ impl Session {
         format!("BEGIN; {lock}; CALL {schema}.queue_expire({name}); {delete_orphans}; COMMIT")
     }
 
+    /// An event stays in `queue_future` while a consumer has yet to inherit it. One that has not started can inherit those
+    /// from the hour before its declaration.
+    fn is_expired_sql(&self, store: Store, cutoff: &str) -> String {
+        let is_old = format!("{} < {cutoff}", store.time());
+        if store != Store::Future {
+            return is_old;
+        }
+
+        format!(
+            "{is_old}
+             AND NOT EXISTS (
+               SELECT 1
+               FROM {schema}.queue_unhandled u
+               WHERE u.event_type = queue_future.event_type AND u.inherit_through >= queue_future.id)
+             AND NOT EXISTS (
+               SELECT 1
+               FROM {schema}.queue_consumer c
+               JOIN {schema}.queue_declaration d ON d.consumer = c.consumer
+               WHERE c.is_new AND c.is_subscribed AND d.first_us - {stored_us} BETWEEN -{margin_us} AND {period_us})",
+            schema = self.schema,
+            stored_us = self.dialect.micros("queue_future.stored_at"),
+            margin_us = BATCH_TIME_MAX.as_micros(),
+            period_us = NEW_TYPE_PERIOD.as_micros(),
+        )
+    }
+
     fn expire_oldest_sql(&self, store: Store, cutoff: &str) -> String {
         let schema = &self.schema;
         let table = store.table();
         let time = store.time();
         let oldest = format!(
             "FROM {schema}.{table}
-             WHERE {time} < {cutoff}
+             WHERE {is_expired}
              ORDER BY {time}
-             LIMIT {ROWS_PER_STATEMENT}"
+             LIMIT {ROWS_PER_STATEMENT}",
+            is_expired = self.is_expired_sql(store, cutoff),
         );
 
         match self.dialect {
@@ -316,7 +345,7 @@ impl Session {
 
     async fn has_rows_before(&self, store: Store, consumer: Option<&str>, cutoff: &str) -> Result<bool, SourceError> {
         let time = store.time();
-        let mut conditions = vec![format!("{time} < {cutoff}")];
+        let mut conditions = vec![self.is_expired_sql(store, cutoff)];
         conditions.extend(consumer.map(|name| format!("consumer = {}", self.dialect.literal(name))));
         conditions.extend((store == Store::Discarded).then(|| "state = 'discarded'".into()));
 

@@ -184,7 +184,7 @@ impl Admin for Queue {
     }
 
     async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
-        self.change_pause(change).await
+        self.change_pause(change, true).await
     }
 
     async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
@@ -208,7 +208,8 @@ impl Admin for Queue {
             "SELECT count(*)
              FROM (SELECT consumer, lane, id FROM {selected} AND {state} IN {states}) retried
              JOIN {schema}.queue e USING (consumer, lane, id)
-             WHERE e.state IN ('skipped', 'discarded', 'aside')"
+             WHERE e.state IN ('skipped', 'discarded', 'aside')
+               AND (SELECT c.is_ordered FROM {schema}.queue_consumer c WHERE c.consumer = e.consumer)"
         );
         let rows = self.query("count the overtaken events", count_overtaken).await?;
         Ok(Some(rows[0].int(0)?.unsigned_abs()))

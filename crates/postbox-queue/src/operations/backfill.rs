@@ -12,7 +12,7 @@ use super::editor::RosterEditor;
 use super::placement::{Place, Whereabouts};
 use crate::error::RequestError;
 use crate::receive::advice::shell_quote;
-use crate::receive::direct::history::History;
+use crate::receive::direct::history::{History, is_listed};
 use crate::receive::direct::past::Past;
 use crate::receive::stream::Outbox;
 use crate::receive::targets::Target;
@@ -51,13 +51,19 @@ pub struct BackfillRequest {
     pub only_ignored: bool,
     /// Reads the archive even if the selection has no `since`.
     pub reads_archive: bool,
+    /// Also delivers the applied events, as repeats; see the module `rebuild`.
+    pub rebuilds: bool,
 }
 
 #[derive(Default)]
 pub struct BackfillPlan {
     /// The number of events that the consumer gets.
     pub missing: u64,
-    /// How many of them are older than an event of their aggregate that it has already applied.
+    /// How many of them are repeats.
+    pub repeats: u64,
+    /// The selected events that are left out, because the consumer has applied them.
+    pub applied: u64,
+    /// How many of the missing events are older than an event of their aggregate that it has already applied.
     pub late: usize,
     /// The events that are left out, because the inbox may have forgotten that they were applied.
     pub too_old: usize,
@@ -72,6 +78,8 @@ struct Pass<'a> {
     history: &'a History,
     target: &'a Target,
     additions: Additions,
+    /// The types of the queued events. The consumer may want an unlisted one later, so those events need their places too.
+    queued_types: Vec<String>,
     /// The time from which the inbox keeps ids, and the horizon.
     retained_from: i64,
     horizon: Option<i64>,
@@ -97,14 +105,18 @@ struct Wanted {
     /// A hash of its aggregate.
     key: u64,
     written_at: i64,
-    /// Whether the stream has published it, and the request selects it.
+    /// Whether the consumer lists its type. Otherwise it only keeps its place, if it is queued.
+    is_listed: bool,
+    /// Whether the request asks for it.
+    is_requested: bool,
+    /// Whether it is requested, and the stream has published it.
     is_selected: bool,
 }
 
 /// What a page has for the queue, in its order.
 enum Step {
     Add(Box<QueueEvent>, u64),
-    Keep(Place, u64),
+    Keep { place: Place, key: u64, must_move: bool },
 }
 
 impl BackfillPlan {
@@ -172,8 +184,16 @@ impl RosterEditor {
         self.link.create(name).await?;
         self.pause(name).await?;
         self.mark_backfill(name, true).await?;
+
+        // A consumer that has not started receives already. The declaration answers its question, so that it can inherit.
+        let is_new = self.roster.get(name).is_some_and(|consumer| consumer.is_new);
+        if let Some(options) = request.declaration.as_ref().filter(|_| is_new) {
+            self.add(name, options).await?;
+        }
+        self.link.inherit_all(name).await?;
+
         let reserved = self.link.reserve_ids(name).await?;
-        if let Some(options) = &request.declaration {
+        if let Some(options) = request.declaration.as_ref().filter(|_| !is_new) {
             self.add(name, options).await?;
         }
         failpoint::pass(Failpoint::Acting)?;
@@ -198,7 +218,8 @@ impl RosterEditor {
             self.link.adopt_shared(name, target.policy.event_types.as_deref()).await?;
         }
 
-        let selection = format!("backfill from stream {} {words}", outbox.stream.name);
+        let kind = if request.rebuilds { "rebuild" } else { "backfill" };
+        let selection = format!("{kind} from stream {} {words}", outbox.stream.name);
         let selection = selection.trim_end().to_owned() + if request.allows_repeats { " --allow-repeats" } else { "" };
         self.link.record(self.record("replay", name, &selection, plan.missing)).await?;
         self.mark_backfill(name, false).await?;
@@ -206,7 +227,7 @@ impl RosterEditor {
         Ok(plan)
     }
 
-    async fn mark_backfill(&self, name: &str, is_backfilling: bool) -> Result<(), RequestError> {
+    pub(super) async fn mark_backfill(&self, name: &str, is_backfilling: bool) -> Result<(), RequestError> {
         self.link.query("change the consumer", self.link.queue.mark_backfill_sql(name, is_backfilling)).await?;
         Ok(())
     }
@@ -230,6 +251,7 @@ impl RosterEditor {
             history: &history,
             target,
             additions: self.link.confirm_additions(name, &target.policy.additions).await?,
+            queued_types: self.link.queued_types(name).await?,
             retained_from: self.link.memory(name).await?.retained_from,
             horizon: self.link.horizon(name).await?,
             remembers_all: OnceCell::new(),
@@ -247,6 +269,10 @@ impl RosterEditor {
             progress(pass.plan.missing);
             page = next?;
         }
+
+        if self.roster.get(name).is_some_and(|consumer| consumer.is_unordered) {
+            pass.plan.late = 0;
+        }
         Ok(pass.plan)
     }
 }
@@ -256,30 +282,43 @@ impl Pass<'_> {
         let wanted = self.wanted(&page)?;
         let events = Vec::from_iter(wanted.iter().map(|wanted| &wanted.event));
         let reserved = placing.as_ref().map_or(0..0, |placing| placing.reserved.clone());
-        let found = self.editor.link.whereabouts(&self.target.name, &events, &reserved).await?;
+        let rebuilds = self.request.rebuilds;
+        let found = self.editor.link.whereabouts(&self.target.name, &events, &reserved, rebuilds).await?;
 
         let mut steps = Vec::new();
         for wanted in wanted {
-            match found.get(&wanted.event.event_id) {
-                Some(Whereabouts::Applied) => self.count_applied(wanted.key),
-                Some(Whereabouts::InLane(place)) => {
-                    // An unfinished backfill has queued the event, which is late just as if it were still missing.
-                    if place.is_past {
-                        self.count_unapplied(wanted.key);
-                    }
-                    steps.push(Step::Keep(*place, wanted.key));
+            let is_repeat = match found.get(&wanted.event.event_id) {
+                Some(Whereabouts::Queued(place)) => {
+                    steps.extend(self.keep(*place, &wanted));
+                    continue;
                 }
-                Some(Whereabouts::OutsideLane) => {}
-                Some(Whereabouts::Ignored) if !wanted.is_selected => self.plan.leaves_ignored = true,
-                _ if !wanted.is_selected => {}
-                None if self.request.only_ignored => {}
-                None if self.may_be_forgotten(&wanted).await? => self.plan.too_old += 1,
-                None | Some(Whereabouts::Ignored) => {
-                    self.plan.missing += 1;
-                    self.count_unapplied(wanted.key);
-                    steps.push(Step::Add(Box::new(wanted.event), wanted.key));
+                Some(Whereabouts::Unplaced) => continue,
+                _ if !wanted.is_listed => continue,
+                // The stream may not have recorded an event as published that the consumer has applied.
+                Some(Whereabouts::Applied) if rebuilds && wanted.is_requested => true,
+                Some(Whereabouts::Applied) => {
+                    self.plan.applied += u64::from(wanted.is_selected);
+                    self.count_applied(wanted.key);
+                    continue;
                 }
-            }
+                Some(Whereabouts::Ignored) if !wanted.is_selected => {
+                    self.plan.leaves_ignored = true;
+                    continue;
+                }
+                Some(Whereabouts::Ignored) => false,
+                None if !wanted.is_selected || self.request.only_ignored => continue,
+                None if rebuilds => self.may_be_forgotten(&wanted).await?,
+                None if !self.request.allows_repeats && self.may_be_forgotten(&wanted).await? => {
+                    self.plan.too_old += 1;
+                    continue;
+                }
+                None => false,
+            };
+
+            self.plan.missing += 1;
+            self.plan.repeats += u64::from(is_repeat);
+            self.count_unapplied(wanted.key);
+            steps.push(Step::Add(Box::new(QueueEvent { is_repeat, ..wanted.event }), wanted.key));
         }
 
         match placing {
@@ -288,22 +327,54 @@ impl Pass<'_> {
         }
     }
 
+    /// The step for an event that is in the queue. `None` if its lane has gone on without it, and it stays where it is.
+    fn keep(&mut self, place: Place, wanted: &Wanted) -> Option<Step> {
+        let is_rebuilt = self.request.rebuilds && wanted.is_requested;
+        if place.is_passed && !is_rebuilt {
+            return None;
+        }
+
+        // An unfinished backfill has queued the event, which is late just as if it were still missing.
+        if place.is_past && wanted.is_listed {
+            self.count_unapplied(wanted.key);
+        }
+
+        // The backfill delivers an inherited event as if it were missing, as its preview may have said.
+        let is_inherited = place.is_kept && !place.is_past && wanted.is_selected && !self.request.only_ignored;
+        self.plan.missing += u64::from(is_inherited);
+
+        Some(Step::Keep { place, key: wanted.key, must_move: is_inherited || is_rebuilt })
+    }
+
     fn wanted(&self, page: &[PastEvent]) -> Result<Vec<Wanted>, RequestError> {
         let now = self.editor.roster.now;
         let selection = &self.request.selection;
 
         let mut wanted = Vec::new();
         for PastEvent { event, is_published, .. } in page {
+            let is_listed = is_listed(self.target, event);
+            if !is_listed && self.queued_types.iter().all(|name| name != event.event_type()) {
+                continue;
+            }
+
             // A writer can set any time.
             let written_at = event.created_at().clamp(0, now);
-            let is_selected = *is_published
+            let is_requested = is_listed
                 && selection.since.is_none_or(|since| written_at >= since.micros(now))
                 && selection.until.is_none_or(|until| written_at < until.micros(now))
                 && selection.has_names(event.event_type(), event.aggregate_type(), event.aggregate_id())
                 && (selection.events.is_empty() || selection.events.contains(&Uuid::from_bytes(event.event_id())));
+            let is_selected = is_requested && *is_published;
 
             match self.history.decode(event, self.target) {
-                Ok(Some(decoded)) => wanted.push(Wanted { event: decoded, key: event.key(), written_at, is_selected }),
+                Ok(Some(decoded)) => wanted.push(Wanted {
+                    event: decoded,
+                    key: event.key(),
+                    written_at,
+                    is_listed,
+                    is_requested,
+                    is_selected,
+                }),
                 Err(error) if is_selected => return Err(error.into()),
                 Ok(None) | Err(_) => {}
             }
@@ -318,7 +389,6 @@ impl Pass<'_> {
         let applicable_at = self.additions.wanted_since(&event.topic, &event.event_type).max(*written_at);
 
         Ok(match self.horizon {
-            _ if self.request.allows_repeats => false,
             Some(horizon) => applicable_at <= horizon,
             None if applicable_at > self.retained_from => false,
             None => !*self.remembers_all.get_or_try_init(|| self.editor.link.remembers_all(&self.target.name)).await?,
@@ -345,7 +415,7 @@ impl Pass<'_> {
         let name = &self.target.name;
 
         let unmarked = steps.iter().filter_map(|step| match step {
-            Step::Keep(place, _) if !place.is_past => Some(place.lane),
+            Step::Keep { place, .. } if !place.is_past => Some(place.lane),
             _ => None,
         });
         let lanes_with_past = link.lanes_with_past(name, &BTreeSet::from_iter(unmarked)).await?;
@@ -363,10 +433,10 @@ impl Pass<'_> {
                     added.push(QueueEvent { past_id: Some(id), ..*event });
                 }
                 // With sequence order, the events' own numbers decide.
-                Step::Keep(..) if self.target.policy.requires_sequence => {}
-                Step::Keep(place, key) => {
+                Step::Keep { .. } if self.target.policy.requires_sequence => {}
+                Step::Keep { place, key, must_move } => {
                     let is_changed = place.is_past || changed.contains(&key) || lanes_with_past.contains(&place.lane);
-                    if is_changed || place.id >= placing.reserved.end {
+                    if must_move || is_changed || place.id >= placing.reserved.end {
                         changed.insert(key);
                         moves.push((place, id));
                     }
@@ -383,7 +453,7 @@ impl Pass<'_> {
         if !self.target.settings.is_fed_by_streams() {
             moves.extend(self.find_displaced(&added, &placing.reserved).await?);
         }
-        Ok(link.renumber(name, &moves).await?)
+        Ok(link.renumber(name, &moves, self.request.rebuilds).await?)
     }
 
     /// A receiver may have stored some of these events just before the backfill, which has then dropped them as duplicates.
@@ -392,10 +462,12 @@ impl Pass<'_> {
         added: &[QueueEvent],
         reserved: &Range<i64>,
     ) -> Result<Vec<(Place, i64)>, RequestError> {
-        let found = self.editor.link.whereabouts(&self.target.name, &Vec::from_iter(added), reserved).await?;
+        let found = self.editor.link.whereabouts(&self.target.name, &Vec::from_iter(added), reserved, false).await?;
 
         let displaced = |event: &QueueEvent| match found.get(&event.event_id)? {
-            Whereabouts::InLane(place) if !place.is_past && !self.target.policy.requires_sequence => {
+            Whereabouts::Queued(place)
+                if !place.is_past && !place.is_passed && !self.target.policy.requires_sequence =>
+            {
                 Some((*place, event.past_id?))
             }
             _ => None,

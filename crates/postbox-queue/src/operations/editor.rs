@@ -1,4 +1,4 @@
-//! Renames and removes the consumers that a database stores, and takes a stream back from a broker.
+//! Removes the consumers that a database stores, and takes a stream back from a broker.
 //!
 //! The roster is the list of these consumers. To take a stream back is to deliver it directly to their queues again.
 //!
@@ -10,15 +10,13 @@ use crate::database::log::Operation;
 use crate::database::queue::Queue;
 use crate::error::RequestError;
 use crate::receive::direct::handover::take_back;
-use crate::receive::direct::history::{History, count_late, keeps_ids};
+use crate::receive::direct::history::{History, keeps_ids};
 use crate::receive::stream::Outbox;
 use crate::roster::consumer::{MAIN_STREAM, StoredConsumer};
 use crate::roster::declaration::Options;
 use crate::roster::list::Roster;
-use crate::store::receipts::Receipt;
 use postbox_db::internal::admin::{Admin, Pause, PauseChange};
 use std::sync::Arc;
-use std::time::Duration;
 
 /// Marks a pause that lasts only while a command runs, so that a repeated command can tell it from an operator's pause.
 pub const COMMAND_PAUSE_REASON: &str =
@@ -26,7 +24,7 @@ pub const COMMAND_PAUSE_REASON: &str =
 
 /// The stored consumers of one database, and who is changing them.
 pub struct RosterEditor {
-    queue: Arc<Queue>,
+    pub(super) queue: Arc<Queue>,
     /// The names of the streams, which no consumer may have.
     streams: Vec<String>,
     pub(super) link: Arc<Link>,
@@ -100,86 +98,6 @@ impl RosterEditor {
         self.pause(name).await?;
         self.link.remove(self.record("remove", name, "", events)).await?;
         self.resume(name).await
-    }
-
-    /// The number of queued events that would move.
-    pub async fn plan_rename(&self, old: &str, new: &str) -> Result<u64, RequestError> {
-        let renamed_to = |name| self.roster.get(name).and_then(|consumer| consumer.renamed_to.as_deref());
-        // An interrupted command may already have renamed the consumer, and repeating it must succeed.
-        if renamed_to(old) != Some(new) {
-            self.existing(old)?;
-        }
-        // A former name can be reused only to rename the same consumer back.
-        if old == new || renamed_to(new).is_some_and(|current| current != old) {
-            return Err(RequestError::invalid(
-                format!("{new} is, or was, the name of a consumer"),
-                "choose another new name",
-            ));
-        }
-
-        // Each of the two has queued an event that the other has ignored.
-        let types = self.types_of_both(old, new);
-        let types = types.as_deref();
-        if self.link.has_queued_more(old, new, types).await? && self.link.has_queued_more(new, old, types).await? {
-            let problem = format!("{old} and {new} have queued events of different types, whose order is unknown");
-            return Err(RequestError::refused(problem, format!("repeat the command when the queue of {new} is empty")));
-        }
-
-        self.test_declaration(new, &Options::default()).await?;
-        Ok(self.link.queued(old, u32::MAX).await?)
-    }
-
-    /// The types that either name lists. `None` means all.
-    fn types_of_both(&self, old: &str, new: &str) -> Option<Vec<String>> {
-        let consumers = [old, new].into_iter().filter_map(|name| self.existing(name).ok());
-        Some(consumers.map(StoredConsumer::event_types).collect::<Option<Vec<_>>>()?.concat())
-    }
-
-    /// How many queued events of one name would come after a newer one that the other name has applied.
-    pub async fn late_after_rename(&self, old: &str, new: &str) -> Result<usize, RequestError> {
-        if self.existing(old).is_err() || self.existing(new).is_err() {
-            return Ok(0);
-        }
-
-        let types = self.types_of_both(old, new);
-        let of_old = self.link.lane_events(old, types.as_deref()).await?;
-        let of_new = self.link.lane_events(new, types.as_deref()).await?;
-
-        let mut late = 0;
-        for (mut queued, other) in [(of_old, new), (of_new, old)] {
-            let receipts = self.link.receipts(other, &Vec::from_iter(queued.iter().map(|(_, id)| *id))).await?;
-
-            // An event that the old name has too keeps its state from there, for example that it has stepped aside.
-            queued.retain(|(_, id)| other == new || receipts.get(id) != Some(&Receipt::Queued));
-            late += count_late(queued.iter().map(|(lane, id)| (lane, receipts.get(id) == Some(&Receipt::Applied))));
-        }
-        Ok(late)
-    }
-
-    /// The old name stays paused, because a relay of an earlier release may still fill its queue.
-    pub async fn rename(&self, old: &str, new: &str) -> Result<(), RequestError> {
-        let events = self.plan_rename(old, new).await?;
-        for name in [old, new] {
-            self.queue.require_no_backfill(name).await?;
-        }
-
-        // If the old name is gone, an interrupted command has already renamed the consumer.
-        if self.existing(old).is_ok() {
-            // Both names must be paused for the move. If an operator has paused the old one, the new one inherits that
-            // reason, so `resume` leaves it paused.
-            self.link.create(new).await?;
-            self.set_paused(new, true, self.pause_reason(old).await?).await?;
-            self.pause(old).await?;
-
-            let types = self.types_of_both(old, new);
-            self.link.rename(old, types.as_deref(), self.record("rename", new, &format!("from {old}"), events)).await?;
-        }
-
-        self.link.rename_in_shared(old, new).await?;
-
-        // The review adds up the types of both names, before a worker can pass over an event.
-        Box::pin(self.link.declare(&[], Duration::ZERO)).await?;
-        self.resume(new).await
     }
 
     /// `None` if the stream already delivers to the stored consumers.
@@ -268,7 +186,7 @@ impl RosterEditor {
     }
 
     pub(super) async fn set_paused(&self, name: &str, pauses: bool, why: Option<String>) -> Result<(), RequestError> {
-        self.queue.set_paused(&PauseChange::new(name, pauses, &self.who, why)).await?;
+        self.queue.change_pause(&PauseChange::new(name, pauses, &self.who, why), false).await?;
         Ok(())
     }
 }

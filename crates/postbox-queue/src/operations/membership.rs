@@ -1,6 +1,5 @@
-//! The changes that `postbox consumers` makes: adding, renaming and removing a consumer.
+//! The changes that `postbox consumers` makes: adding and removing a consumer, and what its other changes share.
 
-use super::transfer::{INBOX, POLICY};
 use crate::database::link::Link;
 use crate::database::log::Operation;
 use crate::database::queue::{HAS_STEPPED_ASIDE, IN_LANE};
@@ -13,7 +12,6 @@ use postbox_engine::SourceError;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use uuid::Uuid;
 
 const ACTION: &str = "change the consumer";
 /// How long a change waits for running handlers.
@@ -75,7 +73,7 @@ impl Link {
         self.query(ACTION, set_lists).await.map(drop)
     }
 
-    fn call_with_sql(&self, routine: &str, name: &str, options: &Options) -> String {
+    pub(super) fn call_with_sql(&self, routine: &str, name: &str, options: &Options) -> String {
         let queue = &self.queue;
         let arguments = queue.dialect.literals([name, &serde_json::json!(options).to_string()]);
         format!("{} {}.{routine}{arguments}", queue.call_sql(), queue.schema)
@@ -146,11 +144,13 @@ impl Link {
 
         let unsubscribe = format!(
             "UPDATE {schema}.queue_consumer
-             SET is_subscribed = FALSE, renamed_to = NULL, may_replace = NULL, event_types = NULL, revision = revision + 1
+             SET is_subscribed = FALSE, renamed_to = NULL, may_replace = NULL, split_into = NULL, event_types = NULL,
+               revision = revision + 1
              WHERE {own_rows}"
         );
         let name = queue.dialect.literal(consumer);
-        let mark_ignored = self.mark_ignored_sql(&name, &format!("queue WHERE {own_rows} AND state <> 'discarded'"));
+        let mark_ignored =
+            self.mark_ignored_sql(&name, &format!("{schema}.queue WHERE {own_rows} AND state <> 'discarded'"));
 
         let mut statements = vec![unsubscribe, mark_ignored, queue.mark_backfill_sql(consumer, false)];
         statements.extend(self.clear_sql(consumer));
@@ -165,43 +165,26 @@ impl Link {
         let schema = &self.queue.schema;
         let own_rows = self.queue.consumers_sql(Some(consumer));
 
-        let tables = ["queue", "queue_lane", "queue_declaration", "queue_unhandled", "queue_outage"];
+        let tables = ["queue", "queue_lane", "queue_declaration", "queue_unhandled"];
         let tables = tables.into_iter().chain(self.pieces_table());
         tables.map(|table| format!("DELETE FROM {schema}.{table} WHERE {own_rows}")).collect()
     }
 
-    /// Moves all that `old` has to the record's consumer. Both must be paused. If the new name already has events, each
-    /// event stays once, and not at all if either name has applied it. `types` are those that either name wants.
-    pub(crate) async fn rename(
-        &self,
-        old: &str,
-        types: Option<&[String]>,
-        record: Operation<'_>,
-    ) -> Result<(), SourceError> {
-        let consumers = [old, record.consumer];
-        let has_wider_new = self.has_queued_more(record.consumer, old, types).await?;
+    /// Copies all events that a paused consumer has yet to inherit into its queue, where a command can see them.
+    pub(super) async fn inherit_all(&self, consumer: &str) -> Result<(), SourceError> {
+        let queue = &self.queue;
+        let name = queue.dialect.literal(consumer);
 
-        // A role with only the queue's grants cannot read these rows, and so has no handler that writes them.
-        let has_positions = self.has_row("inbox_position", old, "TRUE").await;
-        let has_positions = has_positions.or_else(|error| if self.is_closed() { Err(error) } else { Ok(false) })?;
+        let inherit_page = match queue.dialect {
+            Dialect::Postgres => format!("SELECT {}.queue_inherit_page({name}, NULL)", queue.schema),
+            Dialect::MySql => format!("CALL {}.queue_inherit_page({name}, NULL, @postbox_is_complete)", queue.schema),
+        };
 
-        let [old, new] = consumers.map(|name| self.queue.dialect.literal(name));
-
-        let statements = [
-            consumers.map(|name| self.adopt_shared_sql(name, None)).concat(),
-            self.merge_events_sql(&old, &new, has_wider_new),
-            self.copy_inbox_sql(&old, &new, has_positions),
-            self.move_state_sql(&old, &new),
-            self.rebuild_lanes_sql(&format!("consumer IN ({old}, {new})")),
-            self.relist_unhandled_sql(&old),
-            self.relist_unhandled_sql(&new),
-            // The old name keeps its inbox. If it comes back, it must not take these events for applied.
-            ["queue", "queue_ignored"]
-                .map(|table| self.mark_ignored_sql(&old, &format!("{table} WHERE consumer = {new}")))
-                .into(),
-            vec![self.queue.record_sql(record)],
-        ];
-        self.exclusively(&consumers, "TRUE", statements.concat()).await
+        self.transaction(ACTION, queue.admit_sql(consumer).into()).await?;
+        while self.has_row("queue_unhandled", consumer, "inherit_through IS NOT NULL").await? {
+            self.transaction(ACTION, vec![queue.lock_receiver_sql(&name), inherit_page.clone()]).await?;
+        }
+        Ok(())
     }
 
     /// Makes `queue_unhandled` agree with the events of the consumer `name`, a literal, after they have moved.
@@ -211,182 +194,6 @@ impl Link {
             format!("DELETE FROM {schema}.queue_unhandled WHERE consumer = {name}"),
             format!("{} {schema}.queue_find_aside({name})", self.queue.call_sql()),
         ]
-    }
-
-    /// The events of these types in a consumer's lanes, in their order: each one's lane and id.
-    pub(crate) async fn lane_events(
-        &self,
-        consumer: &str,
-        types: Option<&[String]>,
-    ) -> Result<Vec<(Uuid, Uuid)>, SourceError> {
-        let queue = &self.queue;
-        let name = queue.dialect.literal(consumer);
-
-        // An applied event stays in the table until its lease is closed.
-        self.transaction(ACTION, vec![queue.lock_receiver_sql(&name), queue.settle_sql(&name)]).await?;
-
-        let list_events = format!(
-            "SELECT {lane}, {event_id}
-             FROM {schema}.queue
-             WHERE consumer = {name} AND {IN_LANE} AND {has_type}
-             ORDER BY id",
-            lane = queue.uuid_text_sql("lane"),
-            event_id = queue.uuid_text_sql("event_id"),
-            schema = queue.schema,
-            has_type = queue.has_type_sql("event_type", types),
-        );
-        let rows = self.query("compare the queues", list_events).await?;
-        Ok(rows.iter().filter_map(|row| Some((row.text(0).parse().ok()?, row.text(1).parse().ok()?))).collect())
-    }
-
-    /// Whether a consumer has queued an event of these types that `other` has ignored.
-    pub(crate) async fn has_queued_more(
-        &self,
-        consumer: &str,
-        other: &str,
-        types: Option<&[String]>,
-    ) -> Result<bool, SourceError> {
-        let find_event = format!(
-            "{hash_joins}SELECT 1
-             FROM {schema}.queue_event e
-             JOIN (
-               SELECT event_id, event_type FROM {schema}.queue_ignored WHERE consumer = {other}
-               UNION ALL
-               {shared}
-             ) g ON g.event_id = e.event_id
-             WHERE e.consumer = {consumer} AND e.state NOT IN ('applied', 'discarded') AND {has_type}
-             LIMIT 1",
-            schema = self.queue.schema,
-            consumer = self.queue.dialect.literal(consumer),
-            shared = self.queue.shared_ignored_sql(other),
-            other = self.queue.dialect.literal(other),
-            has_type = self.queue.has_type_sql("e.event_type", types),
-            hash_joins = self.hash_joins_sql(),
-        );
-        Ok(!self.query("compare the queues", find_event).await?.is_empty())
-    }
-
-    /// `old` and `new` are literals. The old name keeps its inbox, which a role with the usual grants cannot delete.
-    ///
-    /// An event in both queues keeps its place in the one with more types, which knows the whole order. One that has
-    /// failed keeps its old place, which is the head of its lane.
-    fn merge_events_sql(&self, old: &str, new: &str, has_wider_new: bool) -> Vec<String> {
-        let schema = &self.queue.schema;
-        // MySQL lets a statement read its own table only through a derived table, which DISTINCT keeps from being merged.
-        let is_in = |table: &str, name: &str| {
-            format!(
-                "event_id IN (
-                   SELECT k.event_id
-                   FROM (SELECT DISTINCT event_id FROM {schema}.{table} WHERE consumer = {name}) k)"
-            )
-        };
-        let delete_taken = |table: &str, from: &str, by: &str, unless: &str| {
-            format!(
-                "DELETE FROM {schema}.{table}
-                 WHERE consumer = {from}
-                   AND event_id IN (
-                     SELECT k.event_id
-                     FROM (
-                       SELECT DISTINCT i.event_id
-                       FROM {schema}.inbox i
-                       LEFT JOIN {schema}.queue_ignored g ON g.consumer = {by} AND g.event_id = i.event_id
-                       LEFT JOIN {schema}.queue e ON e.consumer = {by} AND e.event_id = i.event_id
-                       WHERE i.consumer = {by} AND g.event_id IS NULL AND NOT ({unless})
-                     ) k)"
-            )
-        };
-        let last_ids = format!("SELECT sum(last_id) FROM {schema}.queue_receiver WHERE consumer IN ({old}, {new})");
-
-        vec![
-            delete_taken("queue", old, new, "e.event_id IS NOT NULL"),
-            delete_taken("queue", new, old, &format!("{has_wider_new} AND (e.state = 'new') IS TRUE")),
-            format!("DELETE FROM {schema}.queue WHERE consumer = {old} AND {}", is_in("queue", new)),
-            delete_taken("queue_ignored", old, new, "FALSE"),
-            format!("DELETE FROM {schema}.queue_ignored WHERE consumer = {new} AND {}", is_in("inbox", old)),
-            // The new name's remaining events go behind all of the old one's.
-            format!("UPDATE {schema}.queue SET id = id + ({last_ids}) WHERE consumer = {new}"),
-        ]
-    }
-
-    fn copy_inbox_sql(&self, old: &str, new: &str, has_positions: bool) -> Vec<String> {
-        let schema = &self.queue.schema;
-        let copy = |table: &str, columns: &str| {
-            format!(
-                "INSERT INTO {schema}.{table} (consumer, {columns})
-                 SELECT {new}, {columns}
-                 FROM {schema}.{table} i
-                 WHERE i.consumer = {old}
-                 {or_keep}",
-                or_keep = self.or_keep_sql(table),
-            )
-        };
-
-        let tables = INBOX.iter().filter(|table| has_positions || table.name != "inbox_position");
-        tables.map(|table| copy(table.name, &table.names())).collect()
-    }
-
-    fn move_state_sql(&self, old: &str, new: &str) -> Vec<String> {
-        let schema = &self.queue.schema;
-        let of_old = |table: &str, column: &str| {
-            format!(
-                "(SELECT k.{column} FROM (SELECT DISTINCT {column} FROM {schema}.{table} WHERE consumer = {old}) k)"
-            )
-        };
-        let delete_replaced = |table: &str, key: &str| {
-            format!("DELETE FROM {schema}.{table} WHERE consumer = {new} AND {key} IN {}", of_old(table, key))
-        };
-        let policy =
-            POLICY.columns.iter().map(|(column, _)| format!("{column} = {}", of_old("queue_consumer", column)));
-
-        let mut statements = vec![
-            format!(
-                "UPDATE {schema}.queue_consumer
-                 SET {policy}, renamed_to = NULL, is_new = FALSE, may_replace = NULL, revision = revision + 1,
-                   is_subscribed = coalesce(nullif(is_subscribed, FALSE), {was_subscribed})
-                 WHERE consumer = {new}",
-                policy = join(policy, ", "),
-                was_subscribed = of_old("queue_consumer", "is_subscribed"),
-            ),
-            format!(
-                "UPDATE {schema}.queue_consumer
-                 SET renamed_to = {new}, may_replace = NULL, revision = revision + 1,
-                   is_subscribed = CASE WHEN is_subscribed IS NOT NULL THEN FALSE END
-                 WHERE consumer = {old} OR renamed_to = {old}"
-            ),
-            format!(
-                "UPDATE {schema}.queue_receiver
-                 SET last_id = 2 * last_id + {last_id}, received = received + {received}, topics = {topics}
-                 WHERE consumer = {new}",
-                last_id = of_old("queue_receiver", "last_id"),
-                received = of_old("queue_receiver", "received"),
-                topics = of_old("queue_receiver", "topics"),
-            ),
-            // A running receiver loses its lease, and so reads its position again.
-            format!("UPDATE {schema}.queue_receiver SET term = NULL, expires_us = 0 WHERE consumer IN ({old}, {new})"),
-            // The higher sequence number of each aggregate stays.
-            format!(
-                "DELETE FROM {schema}.queue_position
-                 WHERE consumer = {old}
-                   AND lane IN (
-                     SELECT k.lane
-                     FROM (
-                       SELECT DISTINCT o.lane
-                       FROM {schema}.queue_position o
-                       JOIN {schema}.queue_position n ON n.consumer = {new} AND n.lane = o.lane
-                       WHERE o.consumer = {old} AND n.seq > o.seq
-                     ) k)"
-            ),
-        ];
-
-        let keyed = [("queue_position", "lane"), ("queue_topic", "topic"), ("queue_declaration", "declarer")];
-        let keyed = Vec::from_iter(keyed.into_iter().chain(self.pieces_table().map(|table| (table, "event_id"))));
-        statements.extend(keyed.iter().map(|(table, key)| delete_replaced(table, key)));
-        statements.push(format!("DELETE FROM {schema}.queue_outage WHERE consumer IN ({old}, {new})"));
-
-        let moved = keyed.iter().map(|(table, _)| *table).chain(["queue", "queue_ignored", "queue_applied"]);
-        statements
-            .extend(moved.map(|table| format!("UPDATE {schema}.{table} SET consumer = {new} WHERE consumer = {old}")));
-        statements
     }
 
     /// The next worker blocks a lane whose first event is dead.
@@ -462,19 +269,19 @@ impl Link {
     }
 
     /// Precedes statements that join whole queues. With the statistics of a drained one, any other join is quadratic.
-    fn hash_joins_sql(&self) -> &'static str {
+    pub(super) fn hash_joins_sql(&self) -> &'static str {
         match self.queue.dialect {
             Dialect::Postgres => "SET LOCAL enable_nestloop = off; SET LOCAL enable_mergejoin = off; ",
             Dialect::MySql => "",
         }
     }
 
-    /// Records events as ignored by the consumer `name`, a literal. `rows` has the form `TABLE WHERE ..`.
-    fn mark_ignored_sql(&self, name: &str, rows: &str) -> String {
+    /// Records events as ignored by the consumer `name`, a literal. `rows` is what follows `FROM` in a query for them.
+    pub(super) fn mark_ignored_sql(&self, name: &str, rows: &str) -> String {
         format!(
             "INSERT INTO {schema}.queue_ignored (consumer, event_id, event_type, ignored_at)
              SELECT {name}, k.event_id, left(k.event_type, 255), {now}
-             FROM (SELECT DISTINCT event_id, event_type FROM {schema}.{rows}) k
+             FROM (SELECT DISTINCT event_id, event_type FROM {rows}) k
              {or_keep}",
             schema = self.queue.schema,
             now = self.queue.now_sql(),
@@ -490,7 +297,7 @@ impl Link {
         }
     }
 
-    fn pieces_table(&self) -> Option<&'static str> {
+    pub(super) fn pieces_table(&self) -> Option<&'static str> {
         (self.queue.dialect == Dialect::MySql).then_some("queue_piece")
     }
 }

@@ -8,15 +8,21 @@ use postbox_db::internal::refused;
 use postbox_engine::SourceError;
 
 impl Queue {
-    /// Pauses or resumes a consumer. Returns the record's id, or `None` if the consumer was already in that state.
-    pub(super) async fn change_pause(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
+    /// Pauses or resumes a consumer. Returns the record's id, or `None` if the consumer was already in that state. An
+    /// operator's resume also ends a handler's pause, whereas that of a command does not.
+    pub(super) async fn change_pause(
+        &self,
+        change: &PauseChange,
+        is_operators: bool,
+    ) -> Result<Option<i64>, SourceError> {
         let schema = &self.schema;
         // Admin commands treat a consumer as a stream.
         let consumer = &change.stream;
         let pauses = change.pauses;
+        let ends_both = is_operators && !pauses;
         let own_row = self.consumers_sql(Some(consumer));
 
-        let is_paused = self.dialect.flag("is_paused");
+        let is_paused = self.dialect.flag(&format!("(is_paused OR {ends_both} AND paused_until > {})", self.now_sql()));
         let is_moved = self.dialect.flag("renamed_to = consumer");
         let read_pause = format!("SELECT {is_paused}, {is_moved} FROM {schema}.queue_consumer WHERE {own_row}");
         match self.query("read the consumer", read_pause).await?.first() {
@@ -43,7 +49,7 @@ impl Queue {
         let change_pause = format!(
             "BEGIN;
              UPDATE {schema}.queue_consumer
-             SET is_paused = {pauses}
+             SET is_paused = {pauses}, paused_until = CASE WHEN NOT {ends_both} THEN paused_until END
              WHERE {own_row};
              {record};
              COMMIT"
@@ -65,8 +71,8 @@ impl Queue {
         }
 
         Err(refused(format!(
-            "consumer {consumer} has an unfinished backfill, so it still lacks past events; hint: repeat that command if it was \
-             interrupted, or give up those events with `postbox consumers backfill {} --since 1s`",
+            "consumer {consumer} has an unfinished backfill or rebuild, so it still lacks past events; hint: repeat that command \
+             if it was interrupted, or give up those events with `postbox consumers backfill {} --since 1s`",
             shell_quote(consumer)
         )))
     }

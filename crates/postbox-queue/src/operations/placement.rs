@@ -4,7 +4,7 @@
 //! the outcome `past`. PostgreSQL's queue finds only such an event by its event id, and any other by its lane.
 
 use crate::database::link::Link;
-use crate::database::queue::{IN_LANE, Queue};
+use crate::database::queue::Queue;
 use crate::store::event::QueueEvent;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, Row, join};
@@ -17,14 +17,17 @@ const ACTION: &str = "place past events";
 /// The ids that one backfill reserves, which exceeds the events in any history.
 const RESERVED_IDS: i64 = 1 << 36;
 
+/// The condition for a row of `queue` whose event is only kept because its type is new.
+const IS_KEPT: &str = "(state = 'aside' AND retry_at IS NULL)";
+
 /// What has become of an event that a consumer has received.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum Whereabouts {
     Applied,
     Ignored,
-    /// It is in the queue, but blocks nothing.
-    OutsideLane,
-    InLane(Place),
+    /// It is in the queue, but has no place in the order: it is discarded, early or undecodable.
+    Unplaced,
+    Queued(Place),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -33,6 +36,10 @@ pub(super) struct Place {
     pub(super) id: i64,
     /// Whether a backfill has placed it.
     pub(super) is_past: bool,
+    /// Whether it is only kept or inherited, because its type is new.
+    pub(super) is_kept: bool,
+    /// Whether its lane has gone on without it: it is dead and blocks nothing, or will be when it returns.
+    pub(super) is_passed: bool,
 }
 
 impl Queue {
@@ -77,11 +84,13 @@ impl Link {
     }
 
     /// Leaves out the events that the consumer has no record of. An event in `reserved` has the outcome `past`.
+    /// With `is_thorough`, it also finds one that has been queued for longer than the inbox keeps its id.
     pub(super) async fn whereabouts(
         &self,
         consumer: &str,
         events: &[&QueueEvent],
         reserved: &Range<i64>,
+        is_thorough: bool,
     ) -> Result<HashMap<Uuid, Whereabouts>, SourceError> {
         let event_ids = Vec::from_iter(events.iter().map(|event| event.event_id));
         let received = self.find_in("inbox", consumer, &event_ids).await?;
@@ -95,7 +104,8 @@ impl Link {
 
         // Each search is for the events that no earlier one has found.
         let unplaced = |found: &HashMap<Uuid, Whereabouts>| {
-            let is_unplaced = |event: &&QueueEvent| found.get(&event.event_id) == Some(&Whereabouts::Applied);
+            let is_unplaced =
+                |event: &&QueueEvent| found.get(&event.event_id).map_or(is_thorough, |it| *it == Whereabouts::Applied);
             Vec::from_iter(events.iter().copied().filter(is_unplaced))
         };
 
@@ -147,7 +157,7 @@ impl Link {
         self.query(ACTION, find_events).await?.iter().map(read_place).collect()
     }
 
-    /// Reads the events' lanes, without the part that this backfill fills.
+    /// Reads the events' lanes, without the part that this backfill fills. Without order, an event's id is its lane.
     async fn find_by_lane(
         &self,
         consumer: &str,
@@ -161,14 +171,16 @@ impl Link {
         let queue = &self.queue;
         let events = Vec::from_iter(events.iter().copied().cloned());
         let events = self.keep_lanes(consumer, &events, false).await?;
-        let lanes = BTreeSet::from_iter(events.iter().map(|event| queue.uuid_sql(event.lane())));
+        let lanes = BTreeSet::from_iter(
+            events.iter().flat_map(|event| [event.lane(), event.event_id]).map(|lane| queue.uuid_sql(lane)),
+        );
 
         let find_in = |has_id: String| {
             format!(
                 "SELECT {columns}
                  FROM unnest(ARRAY[{lanes}]::uuid[]) wanted (lane)
                  CROSS JOIN LATERAL (
-                   SELECT event_id, lane, id, state, last_outcome
+                   SELECT event_id, lane, id, state, last_outcome, is_raw, retry_at
                    FROM {schema}.queue
                    WHERE {own_rows} AND lane = wanted.lane AND {has_id}
                    ORDER BY id
@@ -196,8 +208,10 @@ impl Link {
             queue.uuid_text_sql("e.event_id"),
             queue.uuid_text_sql("e.lane"),
             "e.id".into(),
-            queue.dialect.flag(IN_LANE),
+            queue.dialect.flag("(e.is_raw OR e.state IN ('discarded', 'early'))"),
             queue.dialect.flag("e.last_outcome = 'past'"),
+            queue.dialect.flag(IS_KEPT),
+            queue.dialect.flag("(e.state = 'skipped' OR e.state = 'aside' AND e.last_outcome = 'overtaken')"),
         ];
         columns.join(", ")
     }
@@ -233,15 +247,30 @@ impl Link {
         Ok(self.query(ACTION, find_lanes).await?.iter().map(|row| read_uuid(row, 0)).collect())
     }
 
-    /// Gives each of these events in a paused consumer's lanes its new id.
-    pub(super) async fn renumber(&self, consumer: &str, moves: &[(Place, i64)]) -> Result<(), SourceError> {
+    /// Gives each of these events of a paused consumer its new id. With `revives`, a dead or late one starts over at that place.
+    pub(super) async fn renumber(
+        &self,
+        consumer: &str,
+        moves: &[(Place, i64)],
+        revives: bool,
+    ) -> Result<(), SourceError> {
         let Some(first_id) = moves.iter().map(|(_, id)| id).min() else { return Ok(()) };
 
         let queue = &self.queue;
         let schema = &queue.schema;
         let name = queue.dialect.literal(consumer);
         let lane = |place: &Place| queue.uuid_sql(place.lane);
-        let mark = "last_outcome = coalesce(last_outcome, 'past')";
+
+        // MySQL assigns from left to right, so `state` comes last. An event in pieces stays dead until it is retried.
+        let is_whole = if queue.has_pieces() { "NOT is_in_pieces" } else { "TRUE" };
+        let is_revived = format!("{revives} AND state IN ('dead', 'skipped') AND {is_whole}");
+        let mark = format!(
+            "last_outcome = coalesce(nullif(last_outcome, 'overtaken'), 'past'),
+             is_backfill = is_backfill OR {IS_KEPT},
+             attempts = CASE WHEN {is_revived} THEN 0 ELSE attempts END,
+             retry_at = CASE WHEN {is_revived} THEN NULL ELSE retry_at END,
+             state = CASE WHEN {is_revived} THEN 'suspect' ELSE state END"
+        );
 
         let renumber = match queue.dialect {
             Dialect::Postgres => format!(
@@ -268,15 +297,26 @@ impl Link {
         };
 
         let lanes = join(BTreeSet::from_iter(moves.iter().map(|(old, _)| lane(old))), ",");
-        let statements = vec![renumber, queue.lower_heads_sql(&name, &lanes, *first_id, true)];
+        let mut statements = vec![renumber, queue.lower_heads_sql(&name, &lanes, *first_id, true)];
+
+        // Such an event's lane may be gone.
+        if moves.iter().any(|(old, _)| old.is_passed) {
+            statements.extend(self.rebuild_lanes_sql(&format!("consumer = {name} AND lane IN ({lanes})")));
+        }
         self.exclusively(&[consumer], &format!("lane IN ({lanes})"), statements).await
     }
 }
 
 fn read_place(row: &Row) -> Result<(Uuid, Whereabouts), SourceError> {
-    let place = Place { lane: read_uuid(row, 1), id: row.int(2)?, is_past: row.flag(4)? };
+    let place = Place {
+        lane: read_uuid(row, 1),
+        id: row.int(2)?,
+        is_past: row.flag(4)?,
+        is_kept: row.flag(5)?,
+        is_passed: row.flag(6)?,
+    };
 
-    Ok((read_uuid(row, 0), if row.flag(3)? { Whereabouts::InLane(place) } else { Whereabouts::OutsideLane }))
+    Ok((read_uuid(row, 0), if row.flag(3)? { Whereabouts::Unplaced } else { Whereabouts::Queued(place) }))
 }
 
 fn read_uuid(row: &Row, column: usize) -> Uuid {

@@ -2,17 +2,15 @@
 //!
 //! An `early` event waits for a lower sequence number of its aggregate.
 
-use super::status::ConsumerStatus;
-use crate::receive::advice::{self, flags, shell_quote};
-use crate::workers::{Outage, Running};
+use super::status::{ConsumerStatus, HandlerPause};
+use crate::receive::advice::{flags, shell_quote};
+use crate::workers::Running;
 use postbox_db::internal::admin::{COPY_HINT, Finding};
 use postbox_sinks::units::show_duration;
 use std::time::Duration;
 
 /// Keeps a hint short. The next one names the remaining types.
 const HINTED_TYPES_MAX: usize = 20;
-/// Keeps a handler's error to about two lines.
-const ERROR_CHARS_MAX: usize = 200;
 
 pub struct WorkerProblem {
     /// Stable, for programs.
@@ -41,8 +39,14 @@ impl ConsumerStatus {
         let waits = self.may_replace.as_ref().map(|older| WorkerProblem {
             code: "waits",
             stops_all: true,
-            message: format!("The consumer is new and waits, because it may be {older} under a new name"),
-            hint: advice::waits(&self.consumer, older).hint,
+            message: format!("The consumer is new and waits, because it shares an event type with {older}"),
+            hint: self.answers.clone(),
+        });
+        let paused = self.handler_pause.as_ref().map(|HandlerPause { reason, until }| WorkerProblem {
+            code: "handler_pause",
+            stops_all: false,
+            message: format!("A handler has paused the consumer until {until}: {reason}"),
+            hint: format!("to go on earlier, run `postbox resume {}`", shell_quote(&self.consumer)),
         });
         let absent = self.lacks_worker().then(|| WorkerProblem {
             code: "no_worker",
@@ -90,29 +94,7 @@ impl ConsumerStatus {
                 .into(),
         });
 
-        let outages = Vec::from_iter(self.work.iter().flat_map(|work| &work.outages).map(|it| self.outage_problem(it)));
-
-        [copy, waits, absent, slow, unhandled, aside, late].into_iter().flatten().chain(outages)
-    }
-
-    fn outage_problem(&self, Outage { event_type, duration, error }: &Outage) -> WorkerProblem {
-        let duration = show_duration(Duration::from_secs(duration.as_secs()));
-        let first_line = error.as_deref().and_then(|error| error.lines().next());
-        let cause = first_line.map(|line| format!(": {}", String::from_iter(line.chars().take(ERROR_CHARS_MAX))));
-
-        WorkerProblem {
-            code: "outage",
-            stops_all: false,
-            message: format!(
-                "Events of the type {event_type} have waited for {duration}, because its handler keeps failing{}",
-                cause.unwrap_or_default()
-            ),
-            hint: format!(
-                "fix the cause; one event at a time is tried, and all continue when it succeeds; `postbox events list \
-                 --consumer {} --state retry` shows the failures",
-                shell_quote(&self.consumer)
-            ),
-        }
+        [copy, waits, paused, absent, slow, unhandled, aside, late].into_iter().flatten()
     }
 
     /// For `postbox check`. Only a stalled receiver fails the check. Problems of events and workers are warnings.

@@ -11,7 +11,7 @@
 
 use super::backfill::{STREAM_POLL, STREAM_WAIT};
 use super::editor::RosterEditor;
-use super::transfer::{INBOX, POLICY, QUEUE, TOTALS};
+use super::transfer::{INBOX, ORDER, POLICY, QUEUE, TOTALS};
 use crate::database::link::Link;
 use crate::error::RequestError;
 use crate::receive::direct::history::History;
@@ -188,6 +188,7 @@ impl Relocation<'_> {
     pub async fn stop(&self) -> Result<(), RequestError> {
         self.from.link.queue.require_no_backfill(self.name).await?;
         self.from.pause(self.name).await?;
+        self.from.link.inherit_all(self.name).await?;
         self.from.link.wait_for_handlers(self.name).await?;
 
         Ok(failpoint::pass(Failpoint::Acting)?)
@@ -329,10 +330,11 @@ impl Relocation<'_> {
         let own_rows = to.queue.consumers_sql(Some(name));
         let set_policy = format!(
             "UPDATE {schema}.queue_consumer
-             SET {policy}, renamed_to = NULL, is_new = FALSE, may_replace = NULL, revision = revision + 1,
+             SET {policy}, {order}, renamed_to = NULL, is_new = FALSE, may_replace = NULL, revision = revision + 1,
                is_subscribed = nullif(is_subscribed, FALSE)
              WHERE {own_rows}",
             policy = from.assignments(&POLICY, name, &to.queue).await?,
+            order = from.assignments(&ORDER, name, &to.queue).await?,
         );
         let set_totals = format!(
             "UPDATE {schema}.queue_receiver

@@ -1,10 +1,12 @@
 //! Reads the state of each consumer for commands and monitoring: its receiver, the events in each state, and its workers.
 
 use crate::database::columns::Columns;
+use crate::database::link::Link;
 use crate::database::queue::{HAS_STEPPED_ASIDE, IS_ASIDE, Queue};
+use crate::receive::advice;
 use crate::roster::heartbeats::SILENCE_MAX;
 use crate::workers::{Running, Work};
-use postbox_db::internal::admin::{Admin, Pause};
+use postbox_db::internal::admin::{Admin, Pause, rfc3339};
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
 use std::time::Duration;
@@ -45,12 +47,23 @@ pub struct ConsumerStatus {
     /// The time since a worker last applied an event, if that is less than about a day.
     pub last_applied: Option<Duration>,
     pub pause: Option<Pause>,
-    /// The older consumer of which it may be the new name. Its workers get no events until an operator has answered.
+    pub handler_pause: Option<HandlerPause>,
+    /// The older consumer whose handlers it may have taken over. Its workers get no events until an operator has answered.
     pub may_replace: Option<String>,
+    /// The hint that gives the possible answers.
+    pub answers: String,
     /// Whether the workers get no events, because relays refuse this database as a copy.
     pub is_copy: bool,
     /// The workers and their leases. `None` on the first version of the queue's schema, which has no heartbeats.
     pub work: Option<Work>,
+}
+
+/// The pause that a handler has asked for, while it lasts.
+#[derive(Clone, Debug, PartialEq, serde::Serialize)]
+pub struct HandlerPause {
+    pub reason: String,
+    /// In the format of RFC 3339.
+    pub until: String,
 }
 
 impl ConsumerStatus {
@@ -65,7 +78,7 @@ impl ConsumerStatus {
         let has_taker = work.running.iter().any(|running| running.worker.is_none() && running.duration < TAKEN_MAX)
             || self.last_applied.is_some_and(|age| age < SILENCE_MAX);
 
-        let may_run = self.pause.is_none() && self.may_replace.is_none();
+        let may_run = self.pause.is_none() && self.handler_pause.is_none() && self.may_replace.is_none();
         work.needs_worker && may_run && self.live_workers() == Some(0) && !has_taker
     }
 
@@ -91,6 +104,12 @@ impl Queue {
         for status in &mut consumers {
             status.is_copy = is_copy;
             status.work = Some(Box::pin(self.work(&status.consumer)).await?);
+
+            if let Some(older) = &status.may_replace {
+                let link = Link::open(&self.including([]).into()).await?;
+                let successors = Box::pin(link.roster()).await?.successors(&status.consumer, older);
+                status.answers = advice::waits(self, &status.consumer, older, &successors).hint;
+            }
         }
 
         Box::pin(self.count_without_handler(&mut consumers)).await?;
@@ -147,6 +166,8 @@ impl Queue {
         let schema = &self.schema;
         let now = self.dialect.now();
         let applied_at = self.dialect.micros("max(applied_at)");
+        let of_consumer =
+            |value: &str| format!("(SELECT {value} FROM {schema}.queue_consumer c WHERE c.consumer = r.consumer)");
         let columns = Columns::new([
             ("consumer", "consumer".into()),
             ("now", now.into()),
@@ -160,10 +181,9 @@ impl Queue {
                 "applied_at",
                 format!("(SELECT {applied_at} FROM {schema}.queue_applied a WHERE a.consumer = r.consumer)"),
             ),
-            (
-                "may_replace",
-                format!("(SELECT c.may_replace FROM {schema}.queue_consumer c WHERE c.consumer = r.consumer)"),
-            ),
+            ("may_replace", of_consumer("c.may_replace")),
+            ("paused_until", of_consumer(&self.dialect.micros("c.paused_until"))),
+            ("pause_reason", of_consumer("c.pause_reason")),
         ]);
         let read_receivers = format!(
             "SELECT {columns}
@@ -185,6 +205,8 @@ impl Queue {
                 duplicates: row.int(columns.at("duplicates"))?.unsigned_abs(),
                 last_applied_at: row.micros(columns.at("applied_at"))?,
                 may_replace: row.optional_string(columns.at("may_replace")),
+                paused_until: row.micros(columns.at("paused_until"))?,
+                pause_reason: row.text(columns.at("pause_reason")),
             })
         };
         self.query(ACTION, read_receivers).await?.iter().map(receiver).collect()
@@ -225,6 +247,8 @@ struct Receiver {
     duplicates: u64,
     last_applied_at: Option<i64>,
     may_replace: Option<String>,
+    paused_until: Option<i64>,
+    pause_reason: String,
 }
 
 /// One consumer's events in one state.
@@ -245,7 +269,11 @@ impl Receiver {
         let unapplied_states = ["pending", "waiting", "retry", "early"];
         let oldest_at = unapplied_states.into_iter().filter_map(|state| in_state(state)?.oldest_at).min();
 
+        let paused_until = self.paused_until.filter(|until| *until > self.now);
+
         let mut status = ConsumerStatus {
+            handler_pause: paused_until
+                .map(|until| HandlerPause { reason: self.pause_reason.clone(), until: rfc3339(until) }),
             consumer: self.consumer.clone(),
             lag: oldest_at.map(age),
             pending: count("pending"),

@@ -51,8 +51,12 @@ pub(super) const POLICY: Table = table(
         ("recognition", Kind::Text),
         ("id_field", Kind::Text),
         ("ids_changed_us", Kind::Integer),
+        ("paused_until", Kind::Time),
+        ("pause_reason", Kind::Text),
     ],
 );
+
+pub(super) const ORDER: Table = table("queue_consumer", 0, &[("is_ordered", Kind::Flag), ("regroup_from", Kind::Uuid)]);
 
 pub(super) const TOTALS: Table = table(
     "queue_receiver",
@@ -105,6 +109,10 @@ pub(super) const QUEUE: [Table; 5] = [
             ("digest", Kind::Integer),
             ("history", Kind::Text),
             ("discarded_by", Kind::Text),
+            ("published_at", Kind::Time),
+            ("is_backfill", Kind::Flag),
+            ("is_repeat", Kind::Flag),
+            ("aggregate_lane", Kind::Uuid),
         ],
     ),
     table("queue_ignored", 1, &[("event_id", Kind::Uuid), ("event_type", Kind::Text), ("ignored_at", Kind::Time)]),

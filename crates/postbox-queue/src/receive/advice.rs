@@ -3,10 +3,13 @@
 //! A process or an SQL call declares a consumer by storing its types, topics and policy in the database. The inbox is the
 //! table of event ids by which a consumer drops duplicates.
 
+use crate::database::queue::Queue;
 use crate::roster::consumer::{MAIN_STREAM, StoredConsumer};
 use crate::store::receipts::TYPE_REMOVED;
 use crate::store::screening::SET_ASIDE;
 use postbox_db::internal::admin::Finding;
+use postbox_db::internal::sql::{Dialect, join};
+use std::collections::BTreeSet;
 use std::fmt;
 
 /// A problem, with a hint that says how to fix it.
@@ -45,7 +48,7 @@ pub fn flags<'a>(flag: &str, values: impl IntoIterator<Item = &'a String>) -> St
 /// Nothing tells a consumer that runs on a schedule from one that is gone, so the hint changes nothing.
 pub fn stopped(name: &str) -> Advice {
     Advice {
-        problem: format!("no process of consumer {name} is running, so its queue keeps its events without a limit"),
+        problem: format!("no process of consumer {name} is running, so its queue keeps growing"),
         hint:
             "start its worker, unless that runs on a schedule; if the consumer has a new name or is gone for good, see \
                `postbox consumers --help`"
@@ -67,23 +70,52 @@ pub fn dropped_topics(consumer: &StoredConsumer) -> Option<Advice> {
     })
 }
 
+/// Reports the handled types that have never arrived. `topics` are those that the consumer reads, or empty for all.
+pub fn never_arrived(types: &[String], topics: &[String]) -> Option<String> {
+    let hint = match topics {
+        [] => "if some were published, check the spelling".into(),
+        _ => format!(
+            "if some were published, check the spelling, and that their topic is among those read: {}",
+            topics.join(", ")
+        ),
+    };
+    (!types.is_empty())
+        .then(|| format!("no event of these handled types has arrived yet: {}; hint: {hint}", types.join(", ")))
+}
+
 /// Reports events that a backfill, a rename or a take-back puts out of order.
 pub fn lateness(name: &str, count: usize) -> String {
     format!("{count} events come after newer events of their aggregates, which {name} has already got")
 }
 
-/// The routine `queue_mistakes` gives the workers the same two answers.
-pub fn waits(name: &str, older: &str) -> Advice {
+/// The routine `queue_mistakes` gives the workers the same answers. In a split, the rename must name all `successors`.
+pub(crate) fn waits(queue: &Queue, name: &str, older: &str, successors: &[String]) -> Advice {
     let own = shell_quote(name);
+    let quoted = shell_quote(older);
+    let names = BTreeSet::from_iter(successors.iter().map(String::as_str).chain([name]));
+
+    let literal = queue.dialect.literal(name);
+    let declare = match queue.dialect {
+        Dialect::Postgres => format!("SELECT {}.declare_consumer({literal})", queue.schema),
+        Dialect::MySql => format!("CALL {}.declare_consumer({literal}, '{{}}')", plain_mysql_name(queue)),
+    };
 
     Advice {
-        problem: format!("consumer {name} is new and waits, because it may be {older} under a new name"),
+        problem: format!("consumer {name} is new and waits, because it shares an event type with {older}"),
         hint: format!(
-            "if it is, run `postbox consumers rename {} {own}`; if it is another consumer, run `postbox consumers add {own}`; \
-             if it replaces a different consumer, rename that one instead",
-            shell_quote(older)
+            "if it has taken over handlers of {quoted}, run `postbox consumers rename {quoted} {names}`, whose new names must \
+             be all that have handlers of {quoted} now; if it is another consumer, run `postbox consumers add {own}`; a migration \
+             answers the same in every new database with `{declare}`",
+            names = join(names.into_iter().map(shell_quote), " "),
         ),
     }
+}
+
+/// MySQL's quotes are those that also surround the statement in a hint, so they are left out where possible.
+fn plain_mysql_name(queue: &Queue) -> &str {
+    let is_plain =
+        queue.name.starts_with(char::is_alphabetic) && queue.name.chars().all(|c| c.is_alphanumeric() || c == '_');
+    if is_plain { &queue.name } else { &queue.schema }
 }
 
 /// A consumer that was moved to another database has its own name as the new one.

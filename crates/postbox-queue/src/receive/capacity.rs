@@ -1,5 +1,5 @@
-//! Enforces `events_max`, the limit on the size of one consumer's queue. A receiver or a stream asks before each batch,
-//! and pauses while the queue is full.
+//! Enforces `events_max`, the limit on the size of one consumer's queue. A receiver, or a stream in another database, asks
+//! before each batch, and pauses while the queue is full.
 //!
 //! A receiver fills the queue from a broker, and a stream fills it straight from the outbox. The `Target` is the consumer.
 

@@ -40,7 +40,7 @@ pub struct ConsumerOptions {
     pub source: Option<String>,
     pub group: Option<String>,
     pub begin: Begin,
-    order: Order,
+    order: Option<Order>,
     dead: Option<Dead>,
     #[serde(deserialize_with = "some_duration")]
     lease: Option<Duration>,
@@ -79,7 +79,7 @@ impl Default for ConsumerOptions {
             source: None,
             group: None,
             begin: Begin::Oldest,
-            order: Order::Arrival,
+            order: None,
             dead: None,
             lease: None,
             rate: None,
@@ -106,6 +106,7 @@ pub enum Begin {
 enum Order {
     Arrival,
     Sequence,
+    None,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, PartialEq)]
@@ -136,6 +137,7 @@ struct Retry {
 /// The keys that a declaration stores for the relay that holds the lease, which may not have the declaring file.
 #[derive(Deserialize, Serialize)]
 struct RelayKeys {
+    /// `Sequence` or `Arrival`. The database itself gives the events of a consumer without order their lanes.
     order: Order,
     events_max: u64,
     event_bytes_max: usize,
@@ -304,7 +306,7 @@ impl ConsumerOptions {
 
         // Fields that were declared for a broker describe its messages, and not those of a stream.
         let fields = if file.broker.is_none() { fields } else { Fields::default() };
-        Ok(ConsumerOptions { order, events_max, event_bytes_max, fields, ..options })
+        Ok(ConsumerOptions { order: Some(order), events_max, event_bytes_max, fields, ..options })
     }
 
     /// The keys that are set, for a declaration.
@@ -317,10 +319,12 @@ impl ConsumerOptions {
             ("lease_ms", millis(self.lease)),
             ("dead_blocks", json!(self.dead.map(|dead| dead == Dead::Block))),
             ("rate", json!(self.rate)),
+            ("order", json!(self.order.filter(|order| *order != Order::Sequence))),
         ];
         let policy = policy.into_iter().filter(|(_, value)| *value != Value::Null);
 
-        let ConsumerOptions { order, events_max, event_bytes_max, .. } = *self;
+        let ConsumerOptions { events_max, event_bytes_max, .. } = *self;
+        let order = if self.requires_sequence() { Order::Sequence } else { Order::Arrival };
         Options {
             event_types: Names::of(self.event_types.as_deref().unwrap_or_default()),
             // The other brokers' `topics` name queues.
@@ -349,7 +353,7 @@ impl ConsumerOptions {
         is_direct(self)
             && is_direct(other)
             && self.fields == other.fields
-            && self.order == other.order
+            && self.requires_sequence() == other.requires_sequence()
             && self.event_bytes_max == other.event_bytes_max
     }
 
@@ -374,7 +378,7 @@ impl ConsumerOptions {
     }
 
     pub(crate) fn requires_sequence(&self) -> bool {
-        self.order == Order::Sequence
+        self.order == Some(Order::Sequence)
     }
 
     pub fn policy(&self) -> Policy {

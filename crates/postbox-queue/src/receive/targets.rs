@@ -46,22 +46,12 @@ impl Target {
             ..settings.policy()
         };
 
-        // A consumer that waits for an answer must not pause the others.
-        let mut settings = settings.clone();
-        if stored.is_some_and(|stored| stored.may_replace.is_some()) {
-            settings.events_max = u64::MAX;
-        }
-        Target { name: name.into(), settings, policy, other_routes: Vec::new() }
+        Target { name: name.into(), settings: settings.clone(), policy, other_routes: Vec::new() }
     }
 
     /// A consumer in the stream's own database.
     pub fn stored(stream: &StreamOptions, consumer: &StoredConsumer, roster: &Roster) -> Result<Target, SourceError> {
-        let mut settings = ConsumerOptions::stored(consumer, &stream.name)?;
-        // A consumer that may be gone for good must not pause the others, or a stream that prints.
-        if consumer.is_stopped() || stream.prints_beside_subscribers {
-            settings.events_max = u64::MAX;
-        }
-
+        let settings = ConsumerOptions::stored(consumer, &stream.name)?;
         let other_routes = other_routes(stream, consumer)?;
         Ok(Target { other_routes, ..Target::new(&consumer.name, &settings, roster) })
     }
@@ -86,7 +76,9 @@ impl Target {
     pub(super) fn decode(&self, message: &Message) -> QueueEvent {
         // Both kinds of recognition read postbox's own messages alike.
         let rules = Rules { settings: &self.settings, recognition: Recognition::Whole, topic: &message.destination };
-        decode::event(fetched(message), decode::Translation::default(), rules)
+        let event = decode::event(fetched(message), decode::Translation::default(), rules);
+
+        QueueEvent { published_at: Some(message.event.created_at()), ..event }
     }
 }
 

@@ -24,7 +24,8 @@ impl Answers {
             let confirmed = roster.consumers.iter().filter(|it| it.current().any(|it| it.kind == DeclarerKind::Sql));
             names.extend(confirmed.map(|consumer| consumer.name.clone()));
 
-            Vec::from_iter(roster.consumers.iter().filter(|it| it.may_replace.is_some() && names.contains(&it.name)))
+            let waiting = roster.consumers.iter().filter(|it| it.may_replace.is_some() && !it.is_retired());
+            Vec::from_iter(waiting.filter(|it| names.contains(&it.name)))
         };
 
         for consumer in &answered {

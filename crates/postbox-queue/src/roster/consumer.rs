@@ -15,10 +15,12 @@ pub struct StoredConsumer {
     /// `None` if it has never subscribed.
     pub is_subscribed: Option<bool>,
     pub renamed_to: Option<String>,
-    /// Whether the routine `queue_admit` has not seen it yet.
+    /// Whether the routine `queue_admit` has not started it yet.
     pub(crate) is_new: bool,
-    /// The older consumer of which it may be the new name. It waits until an operator has answered.
+    /// The older consumer whose handlers it may have taken over. It waits until an operator has answered.
     pub may_replace: Option<String>,
+    /// Whether it has the order `none`.
+    pub is_unordered: bool,
     /// The types whose events wait for a handler. An empty list stands for all. Without a list, such an event fails.
     pub listed_types: Option<BTreeSet<String>>,
     /// The columns of its retry policy, by name. A worker's own values are in its declaration.
@@ -91,6 +93,20 @@ impl StoredConsumer {
         self.renamed_to.is_some() || self.is_subscribed == Some(false) && self.declarations.is_empty()
     }
 
+    /// Whether a command has removed it, or it has unsubscribed and nobody declares it. Its inbox stays.
+    pub fn is_removed(&self) -> bool {
+        self.is_retired() && self.renamed_to.is_none()
+    }
+
+    /// The name of its order, as in the key `order`.
+    pub fn order(&self) -> &'static str {
+        match self.file().and_then(|file| file.relay["order"].as_str()) {
+            Some("sequence") => "sequence",
+            _ if self.is_unordered => "none",
+            _ => "arrival",
+        }
+    }
+
     /// Whether a running process declares it, or works for it.
     pub fn is_attended(&self) -> bool {
         self.has_live_worker
@@ -141,6 +157,18 @@ impl StoredConsumer {
     pub fn event_types(&self) -> Option<Vec<String>> {
         selection(&Vec::from_iter(self.current()), |options| &options.event_types)?;
         self.named_types().map(Vec::from_iter)
+    }
+
+    /// Whether its latest release has given a type to the `new` consumer, and has kept another.
+    pub(super) fn stays_beside(&self, new: &StoredConsumer) -> bool {
+        let releases = self.current().filter(|it| it.kind != DeclarerKind::Sql && !it.options.event_types.is_unset());
+        let Some(latest) = releases.max_by_key(|it| it.declared_at) else { return false };
+
+        let kept = latest.options.event_types.listed();
+        let taken = new.named_types().unwrap_or_default();
+        let has_moved = |name| !kept.contains(name) && self.wanted_types().is_none_or(|types| types.contains(name));
+
+        taken.iter().any(has_moved) && kept.iter().any(|name| !taken.contains(name))
     }
 
     /// The types that anybody has named, even if it also gets all others.

@@ -146,7 +146,7 @@ pub struct Declaration {
     /// Whether its process has run within [`RESTART_US`].
     pub(super) is_recent: bool,
     pub(super) declarer: Uuid,
-    pub(super) declared_at: i64,
+    pub(crate) declared_at: i64,
     /// Since when another file or SQL call is in its place. Its types and topics still count.
     pub(super) replaced_at: Option<i64>,
     /// Its worker has not left. A worker declares only once, so a silent one still needs this row.

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-/// Heartbeats come every second. A worker is silent after this long without one.
+/// Heartbeats come every second. A worker is silent after this long without one. A worker with one connection sends none
+/// while its handler runs, so one that holds a lease also gets its handlers' time limit.
 pub const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// With [`Unlisted::IgnoreWhileWorkersRun`], the roster's guard requires a heartbeat that is at most this old.
 pub(crate) const HEARTBEAT_AGE_MAX: Duration = Duration::from_secs(3);

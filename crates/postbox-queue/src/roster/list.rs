@@ -18,6 +18,14 @@ impl Roster {
         self.consumers.iter().find(|consumer| consumer.name == name)
     }
 
+    /// The new names for `older` in the hint of the consumer `name`: all that wait for it, and its own if it stays.
+    pub(crate) fn successors(&self, name: &str, older: &str) -> Vec<String> {
+        let waiting = self.consumers.iter().filter(|it| it.may_replace.as_deref() == Some(older) && !it.is_retired());
+        let staying = self.get(older).filter(|older| self.get(name).is_some_and(|new| older.stays_beside(new)));
+
+        staying.into_iter().chain(waiting).map(|consumer| consumer.name.clone()).collect()
+    }
+
     pub fn has_queue(&self) -> bool {
         self.guard.is_some()
     }

@@ -122,11 +122,29 @@ impl Queue {
         format!("({})", self.running_workers_sql(&all_filter, &are_theirs))
     }
 
+    /// The last heartbeat of the worker `w`, in microseconds. If it holds a lease, its handlers' time limit is added.
+    fn active_until_sql(&self) -> String {
+        format!(
+            "{seen_at} + CASE
+               WHEN w.seen_at < {now} - INTERVAL '{seconds}' SECOND AND EXISTS (
+                 SELECT 1
+                 FROM {schema}.queue_lease s
+                 WHERE s.consumer = w.consumer AND s.worker = w.id AND concat(s.state) = 'open')
+               THEN coalesce(w.timeout_ms, 0) * 1e3
+               ELSE 0
+             END",
+            seen_at = self.dialect.micros("w.seen_at"),
+            now = self.now_sql(),
+            seconds = HEARTBEAT_AGE_MAX.as_secs(),
+            schema = self.schema,
+        )
+    }
+
     /// The columns of the consumer `c`. Like those of a declaration, they begin with the table and the consumer's name.
     fn consumer_columns(&self) -> Columns {
         let schema = &self.schema;
         let dialect = self.dialect;
-        let seen_at = dialect.micros("max(w.seen_at)");
+        let seen_at = format!("max({})", self.active_until_sql());
         let all_filter =
             self.running_workers_sql("count(*) > 0 AND count(*) = count(w.event_types)", "w.consumer = c.consumer");
 
@@ -137,6 +155,7 @@ impl Queue {
             ("renamed_to", "c.renamed_to".into()),
             ("is_new", dialect.flag("c.is_new")),
             ("may_replace", "c.may_replace".into()),
+            ("is_ordered", dialect.flag("c.is_ordered")),
             ("event_types", "c.event_types".into()),
             ("is_subscribed", "CASE WHEN c.is_subscribed THEN 1 WHEN NOT c.is_subscribed THEN 0 END".into()),
             ("seen_at", format!("(SELECT {seen_at} FROM {schema}.queue_worker w WHERE w.consumer = c.consumer)")),
@@ -167,7 +186,7 @@ impl Queue {
             ("live_until", "d.live_until_us".into()),
             ("replaced_at", "d.replaced_us".into()),
             ("lapsed_at", "d.lapsed_us".into()),
-            ("seen_at", self.dialect.micros("w.seen_at")),
+            ("seen_at", self.active_until_sql()),
         ])
     }
 }
@@ -196,6 +215,7 @@ fn consumer(row: &Row, columns: &Columns, now: i64) -> Result<StoredConsumer, So
         renamed_to: row.optional_string(columns.at("renamed_to")),
         is_new: row.flag(columns.at("is_new"))?,
         may_replace: row.optional_string(columns.at("may_replace")),
+        is_unordered: !row.flag(columns.at("is_ordered"))?,
         listed_types: listed_types.map_err(|_| unreadable(row))?,
         is_subscribed: row.optional_int(columns.at("is_subscribed"))?.map(|flag| flag == 1),
         has_live_worker: alive_until(row.micros(columns.at("seen_at"))?) > now,
@@ -219,6 +239,7 @@ fn declaration(row: &Row, columns: &Columns, now: i64) -> Result<Declaration, So
     // The policy's values go into statements. The options also hold the ids of the process and, on MySQL, of the worker.
     options.policy.retain(|key, value| match &**key {
         "rate" => value.is_null() || value.as_str().is_some_and(is_rate),
+        "order" => value.is_null() || value.is_string(),
         _ => value.is_u64() || value.is_boolean(),
     });
 

@@ -138,7 +138,7 @@ impl Queue {
         vec![self.add_receiver_sql(name), add_consumer]
     }
 
-    fn admit_sql(&self, consumer: &str) -> [String; 2] {
+    pub(crate) fn admit_sql(&self, consumer: &str) -> [String; 2] {
         let name = self.dialect.literal(consumer);
 
         [self.lock_receiver_sql(&name), format!("{} {}.queue_admit({name})", self.call_sql(), self.schema)]
@@ -187,7 +187,12 @@ impl Queue {
         );
 
         let mut statements = self.create_consumer_sql(&name, own.recognition, true);
-        statements.extend([update_consumer, add_declaration, self.renew_sql(own, lifetime)]);
+        statements.extend([
+            update_consumer,
+            add_declaration,
+            self.renew_sql(own, lifetime),
+            self.choose_order_sql(&name),
+        ]);
 
         // MySQL stores large events in pieces, which stay behind when their event is deleted.
         statements.extend((self.dialect == Dialect::MySql).then(|| self.delete_orphans_sql(&own.consumer)));

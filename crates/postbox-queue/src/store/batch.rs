@@ -28,6 +28,7 @@ impl Writer {
     ) -> Result<bool, SourceError> {
         let guard = self.policy.guard.as_deref().unwrap_or("TRUE");
         let events = &*self.link.keep_unlisted(&self.policy, events).await?;
+        self.record_arrivals(events).await?;
 
         // With sequence order, all of postbox's messages get their lanes alike.
         let has_own_events = events.iter().any(|event| event.is_from_postbox);

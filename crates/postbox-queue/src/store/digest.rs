@@ -23,6 +23,12 @@ impl Digest {
         pairs.all(|(own, other)| own == other || own == 0 || other == 0)
     }
 
+    /// The condition that the digest in `column` is that of an event with one of these types.
+    pub(crate) fn has_type_sql(column: &str, types: &[String]) -> String {
+        let hashes = Vec::from_iter(types.iter().map(|name| hash(name).to_string()));
+        format!("({column} >> {}) IN ({})", 2 * PART_BITS, hashes.join(", "))
+    }
+
     fn parts(self) -> [i64; 3] {
         [2, 1, 0].map(|place| self.0 >> (place * PART_BITS) & PART_MAX)
     }

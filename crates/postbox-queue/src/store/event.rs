@@ -2,6 +2,7 @@
 
 use super::digest::Digest;
 use super::policy::Policy;
+use postbox_db::internal::sql::Dialect;
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
@@ -31,6 +32,10 @@ pub(crate) struct QueueEvent {
     pub(crate) repeat_of: Option<i64>,
     /// Its place in the queue, if a backfill has reserved one. A batch has that for all of its events, or for none.
     pub(crate) past_id: Option<i64>,
+    /// When it was written to its outbox, in microseconds since the Unix epoch. `None` if its message does not say.
+    pub(crate) published_at: Option<i64>,
+    /// Whether a rebuild delivers it again, although the inbox may have it.
+    pub(crate) is_repeat: bool,
 }
 
 /// What becomes of a message.
@@ -79,6 +84,18 @@ impl QueueEvent {
 
         let digest = Sha256::new_with_prefix(scope).chain_update([0]).chain_update(id).finalize();
         Uuid::from_bytes(*digest.first_chunk().expect("a digest has 32 bytes"))
+    }
+
+    /// A writer can set any time, but both databases and every library must be able to represent it.
+    pub(super) fn published_us(&self) -> Option<i64> {
+        const YEAR_9000_US: i64 = 221_845_392_000_000_000;
+
+        self.published_at.map(|time| time.clamp(0, YEAR_9000_US))
+    }
+
+    /// The same time as an SQL value.
+    pub(super) fn published_sql(&self, dialect: Dialect) -> String {
+        self.published_us().map_or("NULL".into(), |time| dialect.timestamp(time))
     }
 
     /// The size of the headers and the payload.

@@ -6,8 +6,10 @@
 
 use super::writer::Writer;
 use postbox_db::internal::refused;
+use postbox_db::internal::sql::Dialect;
 use postbox_engine::SourceError;
 use std::time::Duration;
+use tokio::time::Instant;
 use uuid::Uuid;
 
 /// The length to which a reported error is cut.
@@ -20,6 +22,8 @@ pub(crate) struct Report {
     pub(crate) error: Option<String>,
     /// The messages that wait in the broker, if the receiver knows.
     pub(crate) backlog: Option<u64>,
+    /// The receiver has stored all messages that the broker had at this time. A worker that runs until empty waits for that.
+    pub(crate) caught_up_at: Option<Instant>,
 }
 
 impl Writer {
@@ -80,8 +84,28 @@ impl Writer {
         );
         let confirm_term = format!("SELECT 1 FROM {schema}.queue_receiver WHERE {own_row}");
 
-        let rows = self.transaction("renew the receiver's lease", vec![extend_lease, confirm_term]).await?;
-        Ok(!rows.is_empty())
+        let mut statements = vec![extend_lease, confirm_term];
+        statements.extend(report.caught_up_at.map(|at| self.record_caught_up_sql(at.elapsed())));
+
+        Ok(!self.transaction("renew the receiver's lease", statements).await?.is_empty())
+    }
+
+    fn record_caught_up_sql(&self, age: Duration) -> String {
+        let dialect = self.queue.dialect;
+        let or_update = match dialect {
+            Dialect::Postgres => "ON CONFLICT (consumer) DO UPDATE SET caught_up_us = excluded.caught_up_us",
+            Dialect::MySql => "ON DUPLICATE KEY UPDATE caught_up_us = VALUES(caught_up_us)",
+        };
+
+        format!(
+            "INSERT INTO {schema}.queue_counter (consumer, caught_up_us)
+             VALUES ({name}, {now} - {age_us})
+             {or_update}",
+            schema = self.queue.schema,
+            name = self.name(),
+            now = dialect.now(),
+            age_us = age.as_micros(),
+        )
     }
 
     /// Gives the lease up, so that another receiver need not wait for it to expire.

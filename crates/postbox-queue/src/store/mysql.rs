@@ -24,13 +24,19 @@ const STATEMENT_BYTES: usize = 1 << 20;
 /// The most early events that one transaction releases. It exceeds `MYSQL_PART_EVENTS`, the most that one inserts.
 const PROMOTIONS_MAX: usize = 2_000;
 
+/// The error of an event that [`mark_late`] finds. `queue_store` has the same text.
+const LATE: &str = "the event is late, because the consumer had already received a newer one of its aggregate; hint: retry it \
+    if the handler accepts that order, and discard it otherwise";
+
 /// An open transaction that holds the receiver's row.
 struct Locked {
     /// The highest id that the consumer's queue has assigned. New events get the following ones.
     last_id: i64,
     /// The server's `max_allowed_packet`.
     packet_bytes: usize,
-    /// The events that the consumer has received before.
+    /// Whether each event gets a lane of its own.
+    is_unordered: bool,
+    /// The events that the consumer has received before, apart from the repeats that are not in its queue.
     known: HashSet<Uuid>,
     /// The digests that the queue, or else the inbox, has for them.
     digests: HashMap<Uuid, i64>,
@@ -114,10 +120,38 @@ async fn prepare(
         rows.push(new_row(writer, event, locked.packet_bytes, &mut after_rows).await?);
     }
 
-    let mut statements = insert_statements(writer, &rows, part, locked.last_id);
+    if part.term.is_none() && !locked.is_unordered {
+        mark_late(writer, part, &locked.known, &mut rows);
+    }
+
+    let mut statements = insert_statements(writer, &rows, part, &locked);
     statements.extend(ignored_statements(writer, &rows));
     statements.extend(after_rows);
     Ok(Ok(statements))
+}
+
+/// A stream may send a batch again to a consumer that has meanwhile inherited a part of it. A new event that precedes a
+/// received one of its aggregate is then late.
+fn mark_late(writer: &Writer, part: Part<'_>, known: &HashSet<Uuid>, rows: &mut [Cow<'_, QueueEvent>]) {
+    if known.is_empty() {
+        return;
+    }
+
+    let mut overtaken = HashSet::new();
+    let mut late = HashSet::new();
+    for event in
+        part.events.iter().rev().filter(|event| event.past_id.is_none() && event.state(&writer.policy).0 == "new")
+    {
+        if known.contains(&event.event_id) {
+            overtaken.insert(event.lane());
+        } else if event.outcome == Outcome::Apply && overtaken.contains(&event.lane()) {
+            late.insert(event.event_id);
+        }
+    }
+
+    for row in rows.iter_mut().filter(|row| late.contains(&row.event_id)) {
+        row.to_mut().outcome = Outcome::Skipped(LATE.into());
+    }
 }
 
 /// Locks the receiver's row and looks for duplicates, in a new transaction if `begins`. `None` if the term or the revision has
@@ -136,50 +170,55 @@ async fn lock(writer: &Writer, part: Part<'_>, begins: bool) -> Result<Option<Lo
          FROM {schema}.queue_receiver
          WHERE consumer = {name}{fence}
          FOR UPDATE;
-         SELECT 'guard' FROM DUAL WHERE {guard}"
+         SELECT 'guard', EXISTS (SELECT 1 FROM {schema}.queue_consumer WHERE consumer = {name} AND NOT is_ordered)
+         FROM DUAL
+         WHERE {guard}"
     );
     if let Some(CheckpointSql { condition, .. }) = part.checkpoint {
         sql += &format!("; SELECT 'topic' FROM {schema}.queue_topic WHERE {condition}");
     }
 
     let ids = join(part.events.iter().map(|event| writer.queue.uuid_sql(event.event_id)), ",");
-    let find_known = |table: &str| {
+    let find_known = |table: &str, is_queued: bool| {
         format!(
-            "; SELECT hex(event_id), digest
+            "; SELECT hex(event_id), digest, {is_queued}
              FROM {schema}.{table}
              WHERE consumer = {name} AND event_id IN ({ids})"
         )
     };
     if !ids.is_empty() {
-        sql += &find_known("inbox");
+        sql += &find_known("inbox", false);
         // An event can stay in the queue for longer than the inbox keeps its id.
-        sql += &find_known("queue FORCE INDEX (queue_event_id)");
+        sql += &find_known("queue FORCE INDEX (queue_event_id)", true);
     }
 
     // The first column of each row is either a label or the id of a known event.
     let rows = writer.query(ACTION, sql).await?;
     let labelled = |label: &str| rows.iter().find(|row| row.text(0) == label);
-    if labelled("guard").is_none() || part.checkpoint.is_some() && labelled("topic").is_none() {
+    let (Some(receiver), Some(guard)) = (labelled("receiver"), labelled("guard")) else { return Ok(None) };
+    if part.checkpoint.is_some() && labelled("topic").is_none() {
         return Ok(None);
     }
 
-    let Some(receiver) = labelled("receiver") else { return Ok(None) };
-
-    let mut digests = Vec::new();
-    for row in &rows {
-        if let Ok(id) = row.text(0).parse()
-            && let Some(digest) = row.optional_int(1)?
-        {
-            digests.push((id, digest));
-        }
-    }
-
-    Ok(Some(Locked {
+    let mut locked = Locked {
         last_id: receiver.int(1)?,
         packet_bytes: receiver.int(2)? as usize,
-        known: rows.iter().filter_map(|row| row.text(0).parse().ok()).collect(),
-        digests: digests.into_iter().collect(),
-    }))
+        is_unordered: guard.flag(1)? && !writer.policy.requires_sequence,
+        known: HashSet::new(),
+        digests: HashMap::new(),
+    };
+
+    let repeats =
+        HashSet::<Uuid>::from_iter(part.events.iter().filter(|event| event.is_repeat).map(|event| event.event_id));
+    for row in &rows {
+        let Ok(id) = row.text(0).parse() else { continue };
+
+        locked.digests.extend(row.optional_int(1)?.map(|digest| (id, digest)));
+        if row.flag(2)? || !repeats.contains(&id) {
+            locked.known.insert(id);
+        }
+    }
+    Ok(Some(locked))
 }
 
 /// An event that was ignored is no duplicate if the consumer wants its type now. This takes such events out of `known`.
@@ -335,7 +374,7 @@ fn closing_statements(writer: &Writer, part: Part<'_>, early_lanes: &BTreeSet<Uu
 }
 
 /// Adds the events that are new, and counts the other messages as duplicates.
-fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part<'_>, last_id: i64) -> Vec<String> {
+fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part<'_>, locked: &Locked) -> Vec<String> {
     let queue = &writer.queue;
     let schema = &queue.schema;
     let name = writer.name();
@@ -343,9 +382,11 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
     // A lane that does not exist yet starts at its first new or dead event.
     let mut rows = Vec::new();
     let mut heads = BTreeMap::new();
-    for (event, id) in events.iter().zip(last_id + 1..) {
+    for (event, id) in events.iter().zip(locked.last_id + 1..) {
         let id = event.past_id.unwrap_or(id);
-        let lane = queue.uuid_sql(event.lane());
+        let own_lane = event.lane();
+        let aggregate_lane = Some(own_lane).filter(|lane| locked.is_unordered && *lane != event.event_id);
+        let lane = queue.uuid_sql(if locked.is_unordered { event.event_id } else { own_lane });
         let (state, error) = event.state(&writer.policy);
         if state == "ignored" {
             continue;
@@ -353,13 +394,16 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
         if matches!(state, "new" | "dead") {
             heads.entry(lane.clone()).or_insert(id);
         }
-        rows.push(QueueRow { event, consumer: &name, lane: &lane, id, state, error }.values_sql(queue));
+        rows.push(QueueRow { event, consumer: &name, lane: &lane, aggregate_lane, id, state, error }.values_sql(queue));
     }
 
     let accepted = events
         .iter()
         .map(|event| format!("({}, {name}, utc_timestamp(), {})", queue.uuid_sql(event.event_id), event.digest.0));
-    let mut statements = inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at, digest)"), accepted, "");
+    let has_repeats = events.iter().any(|event| event.is_repeat);
+    let or_keep = if has_repeats { " ON DUPLICATE KEY UPDATE consumer = consumer" } else { "" };
+    let mut statements =
+        inserts(&format!("{schema}.inbox (event_id, consumer, accepted_at, digest)"), accepted, or_keep);
     statements.extend(inserts(&format!("{schema}.queue ({QUEUE_COLUMNS})"), rows.into_iter(), ""));
 
     if let Some(first_id) = events.first().and_then(|event| event.past_id).filter(|_| !heads.is_empty()) {
@@ -396,13 +440,15 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
 
 /// The columns that [`QueueRow::values_sql`] fills, in its order.
 const QUEUE_COLUMNS: &str = "consumer, lane, id, event_id, state, is_raw, received_at, aggregate_seq, schema_version, \
-    topic, event_type, aggregate_type, aggregate_id, content_type, headers, error, payload, digest, last_outcome";
+    topic, event_type, aggregate_type, aggregate_id, content_type, headers, error, payload, digest, last_outcome, \
+    published_at, is_backfill, is_repeat, aggregate_lane";
 
 /// A new row of the table `queue`. `consumer` and `lane` are SQL values.
 struct QueueRow<'a> {
     event: &'a QueueEvent,
     consumer: &'a str,
     lane: &'a str,
+    aggregate_lane: Option<Uuid>,
     id: i64,
     state: &'a str,
     error: Option<&'a str>,
@@ -411,7 +457,7 @@ struct QueueRow<'a> {
 impl QueueRow<'_> {
     /// The text stays on one line, because it is sent for each event.
     fn values_sql(self, queue: &Queue) -> String {
-        let QueueRow { event, consumer, lane, id, state, error } = self;
+        let QueueRow { event, consumer, lane, aggregate_lane, id, state, error } = self;
         // An undecodable message is stored as `skipped`, which is dead but blocks no lane. `is_raw` makes a retry
         // decode it again.
         let is_raw = state == "raw";
@@ -427,7 +473,12 @@ impl QueueRow<'_> {
 
         format!(
             "({consumer}, {lane}, {id}, {event_id}, '{state}', {is_raw}, utc_timestamp(6), {aggregate_seq}, \
-             {schema_version}, {texts}, {error}, {payload}, {digest}, {last_outcome})",
+             {schema_version}, {texts}, {error}, {payload}, {digest}, {last_outcome}, \
+             {published_at}, {is_backfill}, {is_repeat}, {aggregate_lane})",
+            published_at = event.published_sql(SQL),
+            is_backfill = event.past_id.is_some(),
+            is_repeat = event.is_repeat,
+            aggregate_lane = aggregate_lane.map_or("NULL".into(), |lane| queue.uuid_sql(lane)),
             last_outcome = if event.past_id.is_some() { "'past'" } else { "NULL" },
             digest = event.digest.0,
             event_id = queue.uuid_sql(event.event_id),

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 pub(crate) const NEW_TYPE_PERIOD: Duration = Duration::from_secs(3_600);
 
 /// A link remembers this many types, and then forgets them all.
-const TYPES_MAX: usize = 10_000;
+pub(super) const TYPES_MAX: usize = 10_000;
 
 /// A larger batch is stored in several statements, so that each fits into MySQL's packet limit.
 const FUTURE_BYTES_MAX: usize = 1 << 20;
@@ -32,7 +32,7 @@ impl QueueEvent {
     }
 }
 
-fn can_be_listed(event_type: &str) -> bool {
+pub(super) fn can_be_listed(event_type: &str) -> bool {
     (1..=TYPE_CHARS_MAX).contains(&event_type.chars().count()) && !event_type.contains('\0')
 }
 
@@ -134,7 +134,7 @@ impl Link {
         let add_events = format!(
             "INSERT INTO {schema}.queue_future (
                stored_at, event_id, lane, digest, aggregate_seq, schema_version,
-               event_type, topic, aggregate_type, aggregate_id, content_type, headers, payload)
+               event_type, topic, aggregate_type, aggregate_id, content_type, headers, payload, published_at)
              VALUES {rows}
              {or_keep}",
             schema = self.queue.schema,
@@ -153,7 +153,8 @@ impl Link {
         let payload = event.payload.as_deref().filter(|_| fits);
 
         format!(
-            "({now}, {event_id}, {lane}, {digest}, {aggregate_seq}, {schema_version}, {texts}, {headers}, {payload})",
+            "({now}, {event_id}, {lane}, {digest}, {aggregate_seq}, {schema_version}, {texts}, {headers}, {payload}, {published_at})",
+            published_at = event.published_sql(dialect),
             now = queue.now_sql(),
             event_id = queue.uuid_sql(event.event_id),
             lane = queue.uuid_sql(event.lane()),

@@ -217,7 +217,9 @@ async fn enqueue(
     parameters.extend(event_parameters(&events, uploaded.is_none()));
 
     let past_ids = Vec::from_iter(events.iter().filter_map(|(event, _)| event.past_id));
+    let repeats = Vec::from_iter(events.iter().take(past_ids.len()).map(|(event, _)| event.is_repeat));
     parameters.push((Box::new(past_ids), Type::INT8_ARRAY));
+    parameters.push((Box::new(repeats), Type::BOOL_ARRAY));
 
     Ok(cache.query(session, &sql, &parameters).await?.first().is_some_and(is_stored))
 }
@@ -226,9 +228,9 @@ fn is_stored(row: &Row) -> bool {
     row.get::<_, Option<i32>>(0).is_some()
 }
 
-/// The parameters `$4` to `$17`, which are the arrays of `queue_store`. `$18` has the id of each unlisted event, and NULL
-/// for each other.
-fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: bool) -> [Parameter<'a>; 15] {
+/// The parameters `$4` to `$17` and `$19`, which are the arrays of `queue_store`. `$18` has the id of each unlisted event,
+/// and NULL for each other.
+fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: bool) -> [Parameter<'a>; 16] {
     fn column<'a, T: ToSql + Send + Sync + 'a>(
         events: &[(&'a QueueEvent, &'a Policy)],
         kind: Type,
@@ -254,6 +256,7 @@ fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: 
         column(events, Type::BYTEA_ARRAY, |event, _| event.payload.as_deref().filter(|_| with_payloads)),
         column(events, Type::INT8_ARRAY, |event, _| event.digest.0),
         column(events, Type::TEXT_ARRAY, |event, policy| event.is_unlisted(policy).then(|| id(event))),
+        column(events, Type::INT8_ARRAY, |event, _| event.published_us()),
     ]
 }
 
@@ -269,7 +272,7 @@ fn enqueue_group_sql(queue: &Queue, guard: &str, has_unlisted: bool) -> String {
         "WITH batch AS MATERIALIZED (
            SELECT s.*, {schema}.queue_store(
              s.consumer, NULL, $3[s.n], $4{own}::uuid[], $5{own}::uuid[], $6{own}, $7{own}, $8{own}, $9{own}, $10{own},
-             $11{own}, $12{own}, $13{own}, $14{own}, $15{own}::json[], $16{own}, $17{own}
+             $11{own}, $12{own}, $13{own}, $14{own}, $15{own}::json[], $16{own}, $17{own}, $19{own}
            ) AS stored
            FROM (
              SELECT n, $1[n] AS consumer, coalesce($2[n - 1], 0) + 1 AS first, $2[n] AS last
@@ -303,7 +306,7 @@ fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Op
          ), batch AS MATERIALIZED (
            SELECT {schema}.queue_store(
              $1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[],
-             {payloads}, $17
+             {payloads}, $17, $19, $21
            ) AS stored
            FROM admitted
            {set_past_ids}
@@ -311,7 +314,7 @@ fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Op
          SELECT stored, {count_unlisted}
          FROM batch",
         admission = admission_sql(writer, part),
-        set_past_ids = if is_past { "WHERE set_config('postbox.past_ids', $19::text, true) <> ''" } else { "" },
+        set_past_ids = if is_past { "WHERE set_config('postbox.past_ids', $20::text, true) <> ''" } else { "" },
         schema = writer.queue.schema,
         payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]")),
         count_unlisted =

@@ -90,6 +90,7 @@ impl Writer {
         let id = event.event_id;
         let name = format!("postbox.reused_id\n{id}\n{}", event.digest.0);
         event.event_id = postbox::to_event_id(&name).expect("the name is not empty");
+        event.is_repeat = false;
 
         if self.wants(event) {
             event.outcome = Outcome::Skipped(format!(

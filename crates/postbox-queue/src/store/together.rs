@@ -78,6 +78,10 @@ async fn store_group(shares: &[Share<'_>]) -> Result<bool, SourceError> {
     let first = &shares[0].writer;
     let guard = first.policy.guard.as_deref().unwrap_or("TRUE");
 
+    for Share { writer, events } in shares {
+        writer.record_arrivals(events).await?;
+    }
+
     if first.queue.dialect == Dialect::MySql {
         #[cfg(feature = "mysql")]
         return super::mysql::store_group(shares, guard).await;

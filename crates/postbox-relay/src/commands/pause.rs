@@ -11,14 +11,15 @@ pub(crate) const PAUSE_HELP: &str = "\
 The pause is stored in the database, so it applies to all relays and survives restarts. Relays stop sending at their next
 lease renewal, within a few seconds. Writers are not affected, and retention keeps the events that wait.
 
-A paused consumer's workers get no events. Its receiver continues until the queue is full.
+A paused consumer's workers get no events. The command waits for the running handlers, and fails if one still runs after
+45 seconds. The consumer's receiver continues until the queue is full.
 
 Examples:
   postbox pause --why 'broker maintenance'
   postbox pause billing";
 
 pub(crate) const RESUME_HELP: &str = "\
-The stream continues where it stopped, in order.
+The stream continues where it stopped, in order. For a consumer, this also ends a pause that a handler has asked for.
 
 Examples:
   postbox resume
@@ -40,12 +41,17 @@ pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(
     // The change's id in `postbox events log`, or `None` if the stream was in that state already.
     let record = service.set_paused(&PauseChange::new(stream, pauses, identity::operator(), args.why)).await?;
 
+    let is_consumer = service.settings.receive.contains_key(stream);
+    if is_consumer && pauses {
+        let membership = service.membership(None, &[stream], identity::operator(), None).await?;
+        membership.editor.wait_for_handlers(stream).await?;
+    }
+
     if args.format.json {
         let source = service.settings.store_of(stream).and_then(|database| database.name);
         return print_json(&json!({ "source": source, "stream": stream, "paused": pauses, "record": record }));
     }
 
-    let is_consumer = service.settings.receive.contains_key(stream);
     let kind = if is_consumer { "consumer" } else { "stream" };
     let effect = if is_consumer {
         "its workers get no further events"

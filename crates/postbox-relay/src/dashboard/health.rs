@@ -144,7 +144,9 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
     // Lag is expected while the consumer is paused, or waits for an operator's answer.
     if let Some(pause) = &status.pause {
         add(Warning, "paused", describe_pause(pause), "resume the consumer");
-    } else if let Some(lag) = status.lag.filter(|lag| *lag > lag_max && status.may_replace.is_none()) {
+    } else if let Some(lag) =
+        status.lag.filter(|lag| *lag > lag_max && status.may_replace.is_none() && status.handler_pause.is_none())
+    {
         let lag = show_duration(Duration::from_secs(lag.as_secs()));
         add(Failing, "lag", format!("An event has waited {lag}"), "check the workers and dead events");
     }

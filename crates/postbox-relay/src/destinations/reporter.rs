@@ -16,6 +16,7 @@ use postbox_db::internal::refused;
 use postbox_engine::internal::{LastTerm, last_terms};
 use postbox_engine::{SourceError, SourceErrorKind, StreamCounters};
 use postbox_sources::admin::Admin;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -46,6 +47,8 @@ pub(crate) struct Reporter {
     /// The relay of another service, if the last comparison has found that the stream belongs to that service.
     other_service: watch::Sender<Option<String>>,
     refusal_hint: String,
+    /// Whether a tenant's stream is known to leave no subscriber out.
+    serves_subscribers: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -87,12 +90,24 @@ impl Reporter {
             selection: Selection::of(&settings.stream[stream].routes),
             other_service: watch::Sender::new(None),
             refusal_hint: admission::hint(settings, stream),
+            serves_subscribers: false.into(),
             state: Mutex::new(state),
         }
     }
 
     pub(super) fn stream(&self) -> &str {
         &self.stream
+    }
+
+    /// Like [`Reporter::admit`], before a tenant's turn. Until its first success, it also fails if a subscriber would get no events.
+    pub(crate) async fn admit_tenant(&self, settings: Settings) -> Result<(), SourceError> {
+        self.admit(&settings).await?;
+
+        if !self.serves_subscribers.load(Relaxed) {
+            Box::pin(crate::run::require_served_subscribers(&self.stream, Arc::new(settings))).await?;
+            self.serves_subscribers.store(true, Relaxed);
+        }
+        Ok(())
     }
 
     /// Fails if the stream belongs to another service. Call it before the stream runs. It opens a brief connection, unless

@@ -41,7 +41,13 @@ impl Membership<'_> {
         let mut streams = configured.map_or(vec![MAIN_STREAM], |section| settings.streams_reaching(section));
         streams.retain(|stream| request.selection.stream.as_ref().is_none_or(|only| only == stream));
         if streams.len() > 1 {
-            let hint = format!("set --stream to one of: {}", streams.join(", "));
+            let hint = match request.rebuilds {
+                true => {
+                    "start it under a new name, and run `postbox consumers add NAME --since all` with each --stream"
+                        .into()
+                }
+                false => format!("set --stream to one of: {}", streams.join(", ")),
+            };
             return Err(Error::invalid(format!("consumer {name} gets several streams"), hint));
         }
 

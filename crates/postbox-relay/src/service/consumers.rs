@@ -23,6 +23,10 @@ pub(crate) struct Consumer<'a> {
     pub(crate) from: &'static str,
     /// Whether the consumer reads a broker, and so needs a receiver.
     pub(crate) needs_receiver: bool,
+    /// The topics that it reads, or none for all.
+    pub(crate) topics: &'a [String],
+    /// The types that it handles, and of which no event has arrived.
+    pub(crate) never_arrived: Vec<String>,
     pub(crate) status: ConsumerStatus,
 }
 
@@ -60,6 +64,8 @@ impl Consumer<'_> {
             "last_applied_s": status.last_applied.map(seconds),
             "stall": status.stall,
             "paused": status.pause,
+            "handler_pause": status.handler_pause,
+            "never_arrived": self.never_arrived,
             "is_copy": status.is_copy,
             "may_replace": status.may_replace,
             "lacks_worker": status.lacks_worker(),
@@ -114,17 +120,37 @@ impl Service {
         Partial { value, errors }
     }
 
-    async fn consumers_in<'a>(&self, database: Database<'a>) -> Result<Vec<Consumer<'a>>, Error> {
+    async fn consumers_in<'a>(&'a self, database: Database<'a>) -> Result<Vec<Consumer<'a>>, Error> {
         let stored = self.queue(database)?.consumers().await?;
-        let consumer = |name: &str| {
+
+        let mut consumers = Vec::new();
+        for name in Vec::from_iter(database.consumers()) {
             let section = &self.settings.receive[name];
             // A configured consumer that the database does not know yet is still listed, with an empty status.
             let status = stored.iter().find(|status| status.consumer == name);
-            let status =
-                status.cloned().unwrap_or_else(|| ConsumerStatus { consumer: name.into(), ..Default::default() });
-            Consumer { database, from: section.origin(), needs_receiver: !section.is_fed_by_streams(), status }
-        };
-        Ok(database.consumers().map(consumer).collect())
+
+            consumers.push(Consumer {
+                database,
+                from: section.origin(),
+                needs_receiver: !section.is_fed_by_streams(),
+                topics: &section.topics,
+                never_arrived: self.never_arrived(database, name, &section.topics).await?,
+                status: status
+                    .cloned()
+                    .unwrap_or_else(|| ConsumerStatus { consumer: name.into(), ..Default::default() }),
+            });
+        }
+        Ok(consumers)
+    }
+
+    /// The types that a consumer with these topics handles, and of which no event has arrived.
+    pub(crate) async fn never_arrived(
+        &self,
+        database: Database<'_>,
+        name: &str,
+        topics: &[String],
+    ) -> Result<Vec<String>, Error> {
+        Ok(self.queue(database)?.never_arrived(name, !topics.is_empty()).await?)
     }
 
     /// Checks a queue's database, and reports the consumers in it that make no progress.

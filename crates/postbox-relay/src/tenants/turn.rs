@@ -92,7 +92,7 @@ impl<'a> Turn<'a> {
             streams.push(RunningStream { name, counters: stream.counters(), claimed: 0, stop: Some(stop) });
             let settings = settings.clone();
             tasks.spawn(async move {
-                if let Err(error) = Box::pin(reporter.admit(&settings)).await {
+                if let Err(error) = Box::pin(reporter.admit_tenant(settings)).await {
                     return (position, Err(error));
                 }
 

@@ -5,6 +5,7 @@
 
 use crate::store::lease::Report;
 use std::collections::BTreeMap;
+use tokio::time::Instant;
 
 /// Why a receiver does not read.
 #[derive(Clone, Debug, PartialEq)]
@@ -34,6 +35,8 @@ pub(super) struct TopicHealth {
     pub(super) error: Option<String>,
     /// The number of messages that wait in the broker, if it is known.
     pub(super) backlog: Option<u64>,
+    /// When the broker last had no message that was not stored.
+    pub(super) caught_up_at: Option<Instant>,
 }
 
 impl Health {
@@ -63,7 +66,9 @@ impl Health {
             }
         });
 
-        // The total is unknown if any topic's backlog is.
-        Report { error, backlog: self.topics.values().map(|topic| topic.backlog).sum() }
+        // Each of these is unknown if it is for any topic.
+        let backlog = self.topics.values().map(|topic| topic.backlog).sum();
+        let caught_up_at = self.topics.values().map(|topic| topic.caught_up_at).min().flatten();
+        Report { error, backlog, caught_up_at }
     }
 }

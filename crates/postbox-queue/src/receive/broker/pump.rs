@@ -201,9 +201,12 @@ impl<'a> Pump<'a> {
             // A congested reader has more on its way than it may buffer, and the broker would disconnect it for
             // pausing. So even a full queue takes those messages. Without an acknowledgement, the broker sends no more.
             let has_capacity = self.has_capacity().await?;
+            let mut is_idle = false;
             if has_capacity || reader.is_congested() {
                 let batch = self.unless_stopped(with_broker_timeout(reader.fetch())).await??;
                 let position = reader.position();
+                is_idle = batch.is_empty();
+
                 if !batch.is_empty() || position != self.position {
                     self.store(batch, position).await?;
                     is_acknowledged = false;
@@ -216,7 +219,7 @@ impl<'a> Pump<'a> {
 
             if Instant::now() >= next_inspection {
                 self.verify_revision().await?;
-                self.inspect(reader).await?;
+                self.inspect(reader, is_idle).await?;
                 next_inspection = Instant::now() + INSPECTION_INTERVAL;
             }
         }
@@ -314,13 +317,18 @@ impl<'a> Pump<'a> {
         Ok(())
     }
 
-    /// A reader has recovered once it has fetched, acknowledged and passed this inspection.
-    async fn inspect(&mut self, reader: &mut dyn Reader) -> Result<(), End> {
+    /// A reader has recovered once it has fetched, acknowledged and passed this inspection. `is_idle` says that the last fetch
+    /// has found nothing, which is all that a broker without a figure for its backlog can show.
+    async fn inspect(&mut self, reader: &mut dyn Reader, is_idle: bool) -> Result<(), End> {
+        let began = Instant::now();
         let backlog = self.unless_stopped(with_broker_timeout(reader.inspect())).await??;
         self.backoff = BACKOFF_MIN;
 
         let error = self.receiver.topic_health(self.topic, |health| {
             health.backlog = backlog;
+            if backlog.map_or(is_idle, |messages| messages == 0) {
+                health.caught_up_at = Some(began);
+            }
             health.error.take()
         });
         if error.is_some() {

@@ -81,7 +81,10 @@ impl Store {
             roster = self.queues.renew().await?;
         }
         if let Some(older) = roster.get(&self.consumer).and_then(|stored| stored.may_replace.as_ref()) {
-            return Ok(Some(advice::waits(&self.consumer, older).to_string()));
+            return Ok(Some(
+                advice::waits(&self.queues.queue, &self.consumer, older, &roster.successors(&self.consumer, older))
+                    .to_string(),
+            ));
         }
 
         let has_capacity = self.capacity.is_left(&self.queues, &self.target(&roster)?).await?;

@@ -139,18 +139,19 @@ fn agreed_id<'a>(opened: &'a Opened<'_>, format: Format) -> Result<Option<(&'sta
     Ok(Some((name, text.clone())))
 }
 
-/// When a replayed event was written, in microseconds since the Unix epoch. `None` if the message is not marked as a
-/// replay, or if neither a header nor a version 7 id gives the time.
-pub(super) fn replay_of(opened: &Opened<'_>, id: Uuid) -> Option<i64> {
-    opened.header("replay").or_else(|| opened.header("ce_replay")).filter(|value| value == "true")?;
+pub(super) fn is_replay(opened: &Opened<'_>) -> bool {
+    opened.header("replay").or_else(|| opened.header("ce_replay")).is_some_and(|value| value == "true")
+}
 
+/// When an event was written, in microseconds since the Unix epoch. `None` if neither a header nor a version 7 id gives the time.
+pub(super) fn written_at(opened: &Opened<'_>, id: Uuid) -> Option<i64> {
     let stated = opened.header(CREATED_AT_HEADER).or_else(|| opened.header("ce_time"));
     if let Some(time) = stated.and_then(|time| time.parse::<jiff::Timestamp>().ok()) {
         return Some(time.as_microsecond());
     }
 
-    let (seconds, _) = id.get_timestamp().filter(|_| id.get_version_num() == 7)?.to_unix();
-    Some(seconds as i64 * 1_000_000)
+    let (seconds, nanos) = id.get_timestamp().filter(|_| id.get_version_num() == 7)?.to_unix();
+    Some(seconds as i64 * 1_000_000 + i64::from(nanos / 1_000))
 }
 
 pub(super) fn aggregate(parts: &Parts<'_>, format: Format, rules: Rules<'_>) -> Result<Aggregate, String> {

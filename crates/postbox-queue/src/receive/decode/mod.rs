@@ -132,12 +132,16 @@ fn read_fields(message: &Incoming, opened: Opened<'_>, rules: Rules<'_>) -> Resu
         aggregate.id.as_deref().unwrap_or_default(),
     );
 
+    let published_at = identity::written_at(&opened, id.uuid);
+    let replay_of = published_at.filter(|_| identity::is_replay(&opened));
+
     let mut event = QueueEvent {
         event_id: id.uuid,
         digest,
+        published_at,
         // A replayed or reread message carries the time at which it was written, because the inbox may have forgotten
         // its id.
-        repeat_of: message.repeat_of.into_iter().chain(identity::replay_of(&opened, id.uuid)).min(),
+        repeat_of: message.repeat_of.into_iter().chain(replay_of).min(),
         topic: topic.into(),
         event_type: event_type.unwrap_or_default().into(),
         aggregate_type: aggregate.r#type,

@@ -106,6 +106,8 @@ fn every_envelope_gives_the_same_event() {
                 digest: Digest::new("order.placed", "büro", "42"),
                 repeat_of: None,
                 past_id: None,
+                published_at: event.published_at,
+                is_repeat: false,
             };
             assert_eq!(event, expected, "{envelope}");
         }

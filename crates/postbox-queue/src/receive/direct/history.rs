@@ -89,9 +89,9 @@ impl History {
         Ok(self.admin.poll_status().await?.into_iter().map(|shard| shard.stream).collect())
     }
 
-    /// The event as the consumer would have got it, or `None` if it has another topic or type.
+    /// The event as the consumer would have got it, or `None` if it has another topic.
     pub(crate) fn decode(&self, event: &Event, target: &Target) -> Result<Option<QueueEvent>, SourceError> {
-        if !is_listed(target, event) || is_heartbeat(event.aggregate_type(), event.event_type()) {
+        if is_heartbeat(event.aggregate_type(), event.event_type()) {
             return Ok(None);
         }
 
@@ -223,6 +223,7 @@ impl History {
         let has_come = |entry: &Entry| receipts.get(&entry.id).is_some_and(|receipt| *receipt != Receipt::Ignored);
         let compared = entries.iter().filter(|entry| entry.is_listed && (is_missing(entry) || has_come(entry)));
         let late = count_late(compared.filter(|entry| !entry.is_delayed).map(|entry| (entry.key, has_come(entry))));
+        let late = if consumer.is_unordered { 0 } else { late };
 
         entries.retain(is_missing);
         Ok(Owed { events: entries.iter().filter(|entry| entry.is_listed).count(), late, entries })
@@ -243,7 +244,7 @@ impl History {
 }
 
 /// Sequence order needs every number, whatever its event's type.
-fn is_listed(target: &Target, event: &Event) -> bool {
+pub(crate) fn is_listed(target: &Target, event: &Event) -> bool {
     let types = target.policy.event_types.as_ref().filter(|_| !target.policy.requires_sequence);
 
     types.is_none_or(|types| types.iter().any(|name| name == event.event_type()))

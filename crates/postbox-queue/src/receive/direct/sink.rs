@@ -173,7 +173,7 @@ impl QueueSink {
             filled.push((&*target, Vec::from_iter(events.drain(..).map(Arc::unwrap_or_clone))));
         }
 
-        if let Some(problem) = self.reserve(queues, &filled).await.map_err(unavailable)? {
+        if let Some(problem) = self.reserve(queues, roster, &filled).await.map_err(unavailable)? {
             let is_current = queues.confirm(roster).await.map_err(unavailable)?;
             return if is_current { Err(SendError::new(SendErrorKind::Unavailable, problem)) } else { Ok(false) };
         }
@@ -205,14 +205,23 @@ impl QueueSink {
     }
 
     /// Counts the events towards their queues' limits. Returns the message for a queue that is full.
+    ///
+    /// A queue beside the stream's outbox has no limit. Its events would wait on the same disk, and hold up every other consumer.
     async fn reserve(
         &self,
         queues: &Queues,
+        roster: &Roster,
         batches: &[(&Target, Vec<QueueEvent>)],
     ) -> Result<Option<String>, SourceError> {
+        if queues.source == self.stream.source {
+            return Ok(None);
+        }
+
+        // A consumer that waits for an answer must not pause the others.
+        let may_run = |target: &Target| roster.get(&target.name).is_none_or(|stored| stored.may_replace.is_none());
         let mut capacities = self.capacities.lock().await;
 
-        for (target, events) in batches {
+        for (target, events) in batches.iter().filter(|(target, _)| may_run(target)) {
             let capacity = capacities.entry((queues.source.clone(), target.name.clone())).or_default();
             if !capacity.is_left(queues, target).await? {
                 return Ok(Some(full_message(&target.name, target.settings.events_max)));

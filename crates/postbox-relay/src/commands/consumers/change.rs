@@ -9,12 +9,14 @@ use crate::commands::progress;
 use crate::failure::Failure;
 use crate::service::{Membership, Service};
 use crate::{console, identity};
-use postbox_queue::internal::advice::lateness;
-use postbox_queue::internal::{BackfillRequest, Lists};
-use postbox_sources::acts::Selection;
+use postbox_queue::internal::advice::{lateness, shell_quote};
+use postbox_queue::internal::{BackfillRequest, Lists, RenameRequest, StoredConsumer};
+use postbox_sources::acts::{Moment, Selection};
 
-pub(in crate::commands) const START_AGAIN: &str =
-    "clear its data, and start it under a new name with `postbox consumers add NAME --since all`";
+/// Ends the hint for events that would come after newer ones.
+pub(in crate::commands) fn start_again(consumer: &str) -> String {
+    format!("apply all events again with `postbox consumers rebuild {}`", shell_quote(consumer))
+}
 
 impl Change {
     pub(super) async fn open<'a>(&self, service: &'a Service, consumers: &[&str]) -> Result<Membership<'a>, Failure> {
@@ -106,8 +108,19 @@ impl Past {
             allows_late: self.allow_late,
             only_ignored: false,
             reads_archive: false,
+            rebuilds: false,
         }
     }
+}
+
+pub(super) fn require_past(membership: &Membership<'_>, since: Option<Moment>) -> Result<(), Failure> {
+    // The database's time, in microseconds.
+    let now = membership.editor.roster.now;
+
+    if since.is_some_and(|since| since.micros(now) > now) {
+        return Err(Failure::usage("--since is in the future").remedy("check its time zone"));
+    }
+    Ok(())
 }
 
 async fn run_backfill(
@@ -117,18 +130,28 @@ async fn run_backfill(
     change: &Change,
 ) -> Result<(), Failure> {
     let name = &request.consumer;
-    // The database's time, in microseconds.
-    let now = membership.editor.roster.now;
-    if past.since.is_some_and(|since| since.micros(now) > now) {
-        return Err(Failure::usage("--since is in the future").remedy("check its time zone"));
-    }
+    require_past(&membership, past.since)?;
 
     let plan = Box::pin(membership.plan_backfill(request, &mut progress::reporter("counted events", None))).await?;
     if let Some(warning) = plan.left_out(name) {
         console::warning(&warning);
     }
 
-    require_order(name, plan.late, request.allows_late, START_AGAIN)?;
+    if plan.applied > 0 && membership.editor.roster.get(name).is_some_and(StoredConsumer::is_removed) {
+        let problem = format!(
+            "consumer {name} was removed, but its inbox remains, and has {} of these events as applied",
+            plan.applied
+        );
+        return Err(Failure::failed(format!("nothing was changed: {problem}")).remedy(start_again(name)));
+    } else if plan.applied > 0 && !request.only_ignored {
+        console::notice(&format!(
+            "{} events are left out, because {name} has applied them; hint: {}",
+            plan.applied,
+            start_again(name)
+        ));
+    }
+
+    require_order(name, plan.late, request.allows_late, &start_again(name))?;
 
     let preview = format!("backfill: consumer {name} gets {} past events, and is paused meanwhile", plan.missing);
     if change.is_approved(&mut membership, &preview).await? {
@@ -140,22 +163,46 @@ async fn run_backfill(
 }
 
 pub(super) async fn rename(service: &Service, Rename { old, new, allow_late, change }: Rename) -> Result<(), Failure> {
-    let mut membership = change.open(service, &[&old, &new]).await?;
-    let events = membership.editor.plan_rename(&old, &new).await?;
+    let names = Vec::from_iter(std::iter::once(&old).chain(&new).map(String::as_str));
+    let mut membership = change.open(service, &names).await?;
+
+    let request = RenameRequest { old: old.clone(), new: new.iter().cloned().collect(), allows_late: allow_late };
+    let plan = Box::pin(membership.editor.plan_rename(&request)).await?;
 
     let otherwise =
         "look at the queued events with `postbox events list --state pending`, and correct their aggregates";
-    require_order(&new, membership.editor.late_after_rename(&old, &new).await?, allow_late, otherwise)?;
+    for (name, late) in &plan.late {
+        require_order(name, *late, allow_late, otherwise)?;
+    }
 
-    let effect =
-        if membership.editor.existing(&new).is_ok() { "is merged into the existing consumer" } else { "becomes" };
-    let preview = format!(
-        "rename: consumer {old} {effect} {new}, with its queued events ({events}), its inbox and its position; the \
-         handlers of {old} will not run for those events; the stream waits while the inbox is copied"
-    );
+    let from = plan.from.join(" and ");
+    let to = plan.to.join(" and ");
+    let events = plan.events;
+
+    let preview = if plan.is_done() {
+        format!("rename: consumer {old} has become {to} already; if that command was interrupted, this one finishes it")
+    } else if plan.is_split() {
+        format!(
+            "split: consumer {old} becomes {to}; each gets its inbox, its position, and those of its queued events ({events}) that \
+             have that name's types; the stream waits while the inbox is copied"
+        )
+    } else if plan.is_undo() {
+        format!(
+            "undo the split: consumers {from} become {to} again, with their queued events ({events}) and their inboxes; the \
+             stream waits while the inboxes are copied"
+        )
+    } else {
+        let effect =
+            if membership.editor.existing(&to).is_ok() { "is merged into the existing consumer" } else { "becomes" };
+        format!(
+            "rename: consumer {old} {effect} {to}, with its queued events ({events}), its inbox and its position; the \
+             handlers of {old} will not run for those events; the stream waits while the inbox is copied"
+        )
+    };
+
     if change.is_approved(&mut membership, &preview).await? {
-        membership.editor.rename(&old, &new).await?;
-        console::notice(&format!("done: only workers with the name {new} get its events now"));
+        Box::pin(membership.editor.rename(&request)).await?;
+        console::notice(&format!("done: only workers with the name {} get its events now", plan.to.join(" or ")));
     }
     Ok(())
 }
@@ -208,7 +255,7 @@ pub(super) async fn take_back(service: &Service, TakeBack { allow_late, change }
         console::notice(line);
     }
     for (name, late) in &plan.late {
-        require_order(name, *late, allow_late, START_AGAIN)?;
+        require_order(name, *late, allow_late, &start_again(name))?;
     }
 
     let preview = "take back: a relay without a sink can then run the stream, and its broker gets no more events";

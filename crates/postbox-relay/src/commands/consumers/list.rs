@@ -9,21 +9,34 @@
 
 use crate::commands::output::{print, print_json, table};
 use crate::config::MAIN_STREAM;
+use crate::escape;
 use crate::failure::Failure;
 use crate::service::Service;
-use postbox_queue::internal::{DeclarerKind, StoredConsumer};
+use postbox_queue::internal::{DeclarerKind, StoredConsumer, advice};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 
 pub(super) async fn run(service: &Service, as_json: bool) -> Result<(), Failure> {
     let mut objects = Vec::new();
     let mut rows = Vec::new();
+    let mut remarks = String::new();
 
     for (database, roster) in service.rosters().await? {
         // A retired consumer was removed, unsubscribed or renamed. Only an old name is listed, to point to the new one.
         for consumer in roster.consumers.iter().filter(|it| !it.is_retired() || it.renamed_to.is_some()) {
-            objects.push(object(database.name, consumer));
-            rows.push(row(database.label(&consumer.name), consumer));
+            let name = database.label(&consumer.name);
+            let topics = topics(consumer).unwrap_or_default();
+            let never_arrived = match consumer.is_retired() {
+                true => Vec::new(),
+                false => service.never_arrived(database, &consumer.name, &topics).await?,
+            };
+
+            remarks.extend(
+                advice::never_arrived(&never_arrived, &topics)
+                    .map(|text| escape::line(&format!("{name}: {text}")) + "\n"),
+            );
+            objects.push(object(database.name, consumer, &never_arrived));
+            rows.push(row(name, consumer));
         }
     }
 
@@ -33,10 +46,10 @@ pub(super) async fn run(service: &Service, as_json: bool) -> Result<(), Failure>
     if rows.is_empty() {
         return print("no consumers; hint: run `postbox consumers add NAME`\n");
     }
-    print(&table(&["CONSUMER", "STATE", "FROM", "TOPICS", "TYPES", "ATTEMPTS", "DECLARED BY"], &rows))
+    print(&(table(&["CONSUMER", "STATE", "FROM", "TOPICS", "TYPES", "ATTEMPTS", "DECLARED BY"], &rows) + &remarks))
 }
 
-fn object(source: Option<&str>, consumer: &StoredConsumer) -> Value {
+fn object(source: Option<&str>, consumer: &StoredConsumer, never_arrived: &[String]) -> Value {
     let declarations = consumer.current().map(|declaration| {
         json!({
             "kind": declaration.kind.name(),
@@ -56,6 +69,8 @@ fn object(source: Option<&str>, consumer: &StoredConsumer) -> Value {
         "from": origin(consumer),
         "topics": topics(consumer),
         "event_types": consumer.event_types(),
+        "never_arrived": never_arrived,
+        "order": consumer.order(),
         "policy": consumer.policy,
         "declarations": Vec::from_iter(declarations),
     })

@@ -1,8 +1,9 @@
-//! `postbox consumers`: its arguments. `list` prints the stored consumers, `relocate` moves one, and `change`
-//! runs the other subcommands.
+//! `postbox consumers`: its arguments. `list` prints the stored consumers, `relocate` moves one, `rebuild`
+//! rebuilds one, and `change` runs the other subcommands.
 
 pub(super) mod change;
 mod list;
+mod rebuild;
 mod relocate;
 
 use super::confirm::Confirm;
@@ -23,6 +24,7 @@ The database lists its consumers. A file, --consumer, a worker and a migration a
 Examples:
   postbox consumers
   postbox consumers add search --since 7d
+  postbox consumers rebuild stats
   postbox consumers rename billing invoicing
   postbox consumers remove mail --type order.refunded
   postbox consumers remove mail --dry-run"
@@ -57,14 +59,31 @@ Examples:
   postbox consumers backfill mail --ignored
   postbox consumers backfill search --since 2d --dry-run")]
     Backfill(Backfill),
-    /// Rename a consumer, which keeps its queue, inbox and position
+    /// Apply a consumer's past events again, to rebuild a read model
+    #[command(after_help = "\
+Pauses the consumer, asks you to empty its tables, queues its history again and resumes it. For an event that it has applied
+before, its handler publishes nothing, and a handler without a transaction is not called. The command refuses if some of the
+events are gone. If it is interrupted, repeat it.
+
+With --yes, nothing is asked, and the consumer must be paused already. A script runs `postbox pause NAME`, empties the
+tables, runs this command, and then `postbox resume NAME`.
+
+Examples:
+  postbox consumers rebuild stats
+  postbox consumers rebuild stats --since 2d --dry-run")]
+    Rebuild(Rebuild),
+    /// Rename a consumer or split it, which keeps its queue, inbox and position
     #[command(after_help = "\
 Run this before you deploy the new name. Workers with the old name get no more events. If the new name has already run,
 the two are merged, and no event that either has applied runs again. It refuses to put queued events after newer
 effects, unless you add --allow-late.
 
+Several new names split the consumer, and the old name may be among them. Deploy them first: they wait, and declare their
+types. Each then gets the old inbox, and the queued events of its own types. To undo a split, rename any part to the old name.
+
 Examples:
-  postbox consumers rename billing invoicing")]
+  postbox consumers rename billing invoicing
+  postbox consumers rename app billing mail")]
     Rename(Rename),
     /// Move a consumer to its own database, behind a broker
     #[command(after_help = "\
@@ -127,11 +146,26 @@ struct Backfill {
 }
 
 #[derive(Clone, Debug, clap::Args)]
+struct Rebuild {
+    /// The consumer's name
+    name: String,
+    /// Apply the events written at or after: 2h (ago), 2026-12-17 (local time), 2026-12-17T09:00:00Z, or all
+    #[arg(long, value_name = "TIME", value_parser = moment, default_value = "all")]
+    since: Moment,
+    /// Go on even if its workers would repeat more than their own writes
+    #[arg(long)]
+    allow_repeats: bool,
+    #[command(flatten)]
+    change: Change,
+}
+
+#[derive(Clone, Debug, clap::Args)]
 struct Rename {
     /// The consumer's present name
     old: String,
-    /// Its new name
-    new: String,
+    /// Its new name, or several for a split
+    #[arg(required = true)]
+    new: Vec<String>,
     /// Apply queued events even after newer events of their aggregates
     #[arg(long)]
     allow_late: bool,
@@ -232,6 +266,7 @@ pub(crate) async fn run(service: &Service, args: Args) -> Result<(), Failure> {
         Command::List(format) => list::run(service, format.json).await,
         Command::Add(args) => Box::pin(change::add(service, args)).await,
         Command::Backfill(args) => Box::pin(change::backfill(service, args)).await,
+        Command::Rebuild(args) => Box::pin(rebuild::run(service, args)).await,
         Command::Rename(args) => Box::pin(change::rename(service, args)).await,
         Command::Move(args) => Box::pin(relocate::run(service, args)).await,
         Command::Remove(args) => Box::pin(change::remove(service, args)).await,

@@ -5,7 +5,7 @@
 
 use super::change::events;
 use crate::commands::confirm::Confirm;
-use crate::commands::consumers::change::{START_AGAIN, require_order};
+use crate::commands::consumers::change::{require_order, start_again};
 use crate::commands::output::{print, print_json};
 use crate::commands::progress;
 use crate::failure::Failure;
@@ -52,6 +52,7 @@ pub(super) fn for_one_consumer(
 
     // The consumer is already declared. `only_ignored` would limit the replay to events that it has ignored for their type.
     Ok(Some(BackfillRequest {
+        rebuilds: false,
         consumer,
         declaration: None,
         selection,
@@ -92,7 +93,7 @@ pub(super) async fn run(
     let plan = Box::pin(membership.plan_backfill(request, &mut progress::reporter("counted events", None))).await?;
 
     let mut warnings = Vec::from_iter(plan.left_out(name));
-    require_order(name, plan.late, request.allows_late, START_AGAIN)?;
+    require_order(name, plan.late, request.allows_late, &start_again(name))?;
     if request.allows_repeats {
         // The notes say how far back the inbox has forgotten events. Without `--since`, the replay reaches back to 1970.
         let since = request.selection.since.map_or(0, |since| since.micros(membership.editor.roster.now));

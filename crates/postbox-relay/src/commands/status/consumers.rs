@@ -6,7 +6,7 @@ use super::{age, describe_pause};
 use crate::commands::output::compact_table;
 use crate::escape;
 use crate::service::{Consumer, lowercase_start};
-use postbox_queue::internal::WorkerStatus;
+use postbox_queue::internal::{WorkerStatus, advice};
 
 const COLUMNS: [&str; 13] = [
     "CONSUMER",
@@ -94,6 +94,7 @@ fn remarks(consumer: &Consumer<'_>) -> Vec<String> {
         (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
         (consumer.status.failing() > 0).then(|| format!("events are failing, and will be retried; {}", list("retry"))),
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
+        advice::never_arrived(&consumer.never_arrived, consumer.topics).map(|text| escape::line(&text)),
     ];
 
     let of_workers = consumer
