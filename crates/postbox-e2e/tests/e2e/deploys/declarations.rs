@@ -157,7 +157,6 @@ fn an_undeclared_consumer_does_not_pause_the_others(server: Server) {
     let site = DeploySite::new(server);
     site.run(&format!("--config {}", site.queue_file(&[("mail", "events_max = 1")]))).stop();
 
-    // A full queue would pause the stream. No running process declares `mail` now, so it has no limit.
     site.pass_a_month();
     let running = site.run("--consumer billing");
     for event in ["first", "second", "third"] {

@@ -183,10 +183,9 @@ fn dead_events_that_are_retried_after_a_rollback_are_kept(server: Server) {
 fn a_stopped_worker_gets_the_events_of_its_next_handler(server: Server) {
     let site = DeploySite::new(server);
     site.create_effects();
-    let _relay = site.lead(&format!("--config {}", site.queue_file(&[("mail", "events_max = 2")])));
+    let _relay = site.lead(&format!("--config {}", site.queue_file(&[("mail", "")])));
     mail(&["placed"]).run_once(&site);
 
-    // Only `placed` counts towards the queue's limit.
     for types in ["paid viewed viewed", "viewed placed", "paid viewed"] {
         site.deliver(types);
     }

@@ -7,6 +7,8 @@ use crate::support::site::{Server, on_all_servers};
 on_all_servers! {
     a_worker_without_a_relay_says_how_to_start_one
     consumers_that_start_together_all_get_the_first_events
+    a_type_that_never_arrives_is_named_with_the_topics
+    a_silent_worker_counts_within_its_handlers_time_limit
 }
 
 fn set_up(server: Server) -> DeploySite {
@@ -70,4 +72,47 @@ fn consumers_that_start_together_all_get_the_first_events(server: Server) {
 
     let log = site.wait_for_worker_log("billing", "no relay runs");
     assert_eq!(log.matches("WARN").count(), 1, "{log}");
+}
+
+fn a_type_that_never_arrives_is_named_with_the_topics(server: Server) {
+    let site = set_up(server);
+    let config = format!("--config {}", site.broker_file(&[("mail", "")]));
+    let _relay = site.lead(&config);
+    let _worker = Program::new("mail", &["placed", "paid"]).start(&site);
+
+    site.deliver("placed");
+    site.wait_for_effects("placed");
+    for command in ["status", "consumers"] {
+        let report = site.postbox(&format!("{command} {config}"));
+        let line = report.lines().find(|line| line.contains("has arrived yet: paid;"));
+        assert!(line.is_some_and(|line| line.ends_with(&site.database)), "{report}");
+    }
+
+    site.deliver("paid");
+    site.wait_for_effects("placed paid");
+    assert!(!site.postbox(&format!("status {config}")).contains("has arrived yet"));
+}
+
+/// A worker with one connection sends no heartbeat while its handler runs.
+fn a_silent_worker_counts_within_its_handlers_time_limit(server: Server) {
+    let site = set_up(server);
+    let worker = uuid::Uuid::now_v7();
+    let options = format!(r#"{{"worker": "{worker}", "event_types": ["placed"], "timeout_ms": 300000}}"#);
+    site.call(&format!("join_queue('mail', '{options}')")).unwrap();
+
+    let _relay = site.lead("");
+    site.deliver("placed");
+    site.sql(&format!("CALL postbox.dispatch_leases('mail', '{worker}', 'slow', 1, '{{}}', 1, 1, '{{}}')"));
+
+    let check_after = |minutes: i64| {
+        site.sql(&format!(
+            "UPDATE postbox.queue_worker SET seen_at = seen_at - INTERVAL '{minutes}' MINUTE;
+             UPDATE postbox.queue_declaration SET live_until_us = live_until_us - {minutes} * 60000000"
+        ));
+        site.folder.run(&["check"]).stdout
+    };
+
+    let report = check_after(4);
+    assert!(!report.contains("no process of") && !report.contains("no worker"), "{report}");
+    assert!(check_after(2).contains("no process of consumer mail"));
 }

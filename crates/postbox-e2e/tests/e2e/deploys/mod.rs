@@ -8,6 +8,7 @@ mod destinations;
 mod handlers;
 mod handover;
 mod ignored;
+mod inheritance;
 mod installations;
 mod lists;
 mod mistakes;
@@ -17,12 +18,16 @@ mod new_types;
 mod older_queue;
 mod oracle;
 mod orders;
-mod outages;
+mod pauses;
 mod rates;
 mod rebuilds;
+mod repeats;
 mod replica;
 mod resting;
+mod scheduled;
 mod seeded;
+mod splits;
+mod unordered;
 mod worker;
 
 use crate::support::harness::{Running, until};
@@ -156,14 +161,9 @@ impl DeploySite {
         until("the events are queued", || self.sql(&queued).len() >= count);
     }
 
-    /// Ends the database's first hour, and that of each type that has arrived. A relay notices the latter only after a restart.
+    /// Ends the first hour of each type that has arrived. A relay notices that only after a restart.
     pub(crate) fn pass_an_hour(&self) {
         self.sql("UPDATE postbox.queue_type SET first_at = first_at - INTERVAL '1' HOUR");
-        self.end_first_hour();
-    }
-
-    pub(crate) fn end_first_hour(&self) {
-        self.sql("UPDATE postbox.queue_declaration SET first_us = first_us - 3600000000");
     }
 
     /// Lets a month pass for the processes that have stopped, and for the events that wait for a handler.

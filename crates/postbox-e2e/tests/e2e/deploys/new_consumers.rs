@@ -8,14 +8,15 @@ use crate::support::site::{Server, on_all_servers};
 
 on_all_servers! {
     a_rename_in_a_rolling_deploy_needs_one_command
-    a_rename_after_a_stop_needs_one_command_even_in_the_first_hour
+    a_rename_after_a_stop_needs_one_command
     a_rename_beside_events_that_have_stepped_aside_needs_one_command
     the_hint_names_the_closest_of_two_older_consumers
     a_rename_behind_a_broker_reads_no_history
     a_rename_before_the_first_message_reports_no_gap
-    another_program_with_the_same_types_waits_until_it_is_added
+    another_program_with_a_shared_type_waits_until_it_is_added
     a_further_consumer_in_one_program_needs_no_command
     a_consumer_with_other_types_needs_no_command
+    the_line_for_a_migration_answers_in_a_new_database
 }
 
 const WAITS: &str = "is new and waits";
@@ -39,7 +40,6 @@ fn wait_for_question(site: &DeploySite) -> String {
 
 fn a_rename_in_a_rolling_deploy_needs_one_command(server: Server) {
     let (site, _relay, billing) = site_with_billing(server);
-    site.pass_an_hour();
 
     let _renamed = Program::new("billing_", &["placed", "paid"]).start(&site);
     site.deliver("paid");
@@ -54,7 +54,7 @@ fn a_rename_in_a_rolling_deploy_needs_one_command(server: Server) {
     assert!(!site.postbox("check").contains(WAITS));
 }
 
-fn a_rename_after_a_stop_needs_one_command_even_in_the_first_hour(server: Server) {
+fn a_rename_after_a_stop_needs_one_command(server: Server) {
     let (site, _relay, billing) = site_with_billing(server);
     drop(billing);
     site.deliver("paid");
@@ -70,7 +70,6 @@ fn a_rename_beside_events_that_have_stepped_aside_needs_one_command(server: Serv
     let (site, _relay, wider) = site_with_billing(server);
     drop(wider);
     let billing = Program::new("billing", &["placed"]).start(&site);
-    site.pass_an_hour();
 
     // Both names get the events. The old one has no handler for `paid`, and applies the event behind it.
     let _renamed = Program::new("billing_", &["placed", "paid"]).start(&site);
@@ -90,6 +89,7 @@ fn a_rename_beside_events_that_have_stepped_aside_needs_one_command(server: Serv
 
 fn the_hint_names_the_closest_of_two_older_consumers(server: Server) {
     let (site, _relay, billing) = site_with_billing(server);
+    site.postbox("consumers add audit --type placed --yes");
     let audit = Program::new("audit", &["placed"]).start(&site);
     site.deliver("placed");
     site.wait_for_effects("placed placed placed");
@@ -121,7 +121,6 @@ fn a_rename_behind_a_broker_reads_no_history(server: Server) {
     let old = start("billing");
     site.deliver("placed");
     site.wait_for_effects("placed");
-    site.pass_an_hour();
 
     // The inbox no longer knows the history, so only the stored position can keep it out.
     let _new = start("billing_");
@@ -145,24 +144,20 @@ fn a_rename_before_the_first_message_reports_no_gap(server: Server) {
 
     let old = start("billing");
     site.wait_for_sql("SELECT count(*) FROM postbox.queue_topic WHERE position LIKE '%\"is_moved\":false%'", "1");
-    site.pass_an_hour();
     old.stop();
 
     let _new = start("billing_");
+    site.postbox("consumers rename billing billing_ --yes");
     site.deliver("placed paid");
 
-    let file = site.broker_file(&[("billing_", "")]);
-    until("check asks", || site.folder.run(&["check", "--config", &file]).stdout.contains(WAITS));
-    site.follow(&site.folder.run(&["check", "--config", &file]).stdout, WAITS, "");
     site.wait_for_effects("placed paid");
     assert_eq!(site.number("SELECT count(*) FROM postbox.queue_event WHERE state = 'dead'"), 0);
 }
 
-fn another_program_with_the_same_types_waits_until_it_is_added(server: Server) {
+fn another_program_with_a_shared_type_waits_until_it_is_added(server: Server) {
     let (site, _relay, _billing) = site_with_billing(server);
-    site.pass_an_hour();
 
-    let _audit = Program::new("audit", &["placed", "paid", "shipped"]).start(&site);
+    let _audit = Program::new("audit", &["paid", "shipped"]).start(&site);
     site.deliver("shipped paid");
     site.wait_for_effects("placed paid");
 
@@ -174,7 +169,6 @@ fn another_program_with_the_same_types_waits_until_it_is_added(server: Server) {
 
 fn a_further_consumer_in_one_program_needs_no_command(server: Server) {
     let (site, _relay, _billing) = site_with_billing(server);
-    site.pass_an_hour();
 
     // The new consumer starts first.
     let audit = Program::new("audit", &["placed", "paid"]);
@@ -187,9 +181,25 @@ fn a_further_consumer_in_one_program_needs_no_command(server: Server) {
 
 fn a_consumer_with_other_types_needs_no_command(server: Server) {
     let (site, _relay, _billing) = site_with_billing(server);
-    site.pass_an_hour();
 
-    let _mail = Program::new("mail", &["placed", "shipped"]).start(&site);
+    let _mail = Program::new("mail", &["shipped"]).start(&site);
     site.deliver("shipped");
     site.wait_for_effects("placed shipped");
+}
+
+fn the_line_for_a_migration_answers_in_a_new_database(server: Server) {
+    let audit = Program::new("audit", &["paid"]);
+    let (first, _relay, _billing) = site_with_billing(server);
+    let _waiting = audit.start(&first);
+
+    let question = first.wait_for_worker_log("audit", WAITS);
+    let line = question.split_once("in every new database with `").unwrap().1.split_once("')`").unwrap().0;
+
+    // On MySQL, each site has a schema of its own.
+    let (second, _relay, _billing) = site_with_billing(server);
+    second.sql(&(line.replace(first.schema(), second.schema()) + "')"));
+    let _audit = audit.start(&second);
+
+    second.deliver("paid");
+    second.wait_for_effects("placed paid paid");
 }

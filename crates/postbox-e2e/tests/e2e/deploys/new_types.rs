@@ -52,13 +52,14 @@ fn two_programs_of_a_first_deploy_get_all_events(server: Server) {
     let effects =
         |name| site.sql(&format!("SELECT event_type FROM effect WHERE consumer = '{name}' ORDER BY id")).concat();
 
-    let _billing = Program::new("billing", &["placed", "paid"]).start(&site);
+    let billing = Program::new("billing", &["placed", "paid"]);
+    billing.run_once(&site);
     site.deliver("placed paid");
-    site.wait_for_effects("placed paid");
 
     let _replicas = [0, 1].map(|_| mail(&["placed", "paid", "shipped"]).start(&site));
     site.deliver("shipped");
     until("mail has its events", || effects("mail").len() >= 3);
+    billing.run_once(&site);
 
     assert_eq!(effects("mail"), ["placed", "paid", "shipped"]);
     assert_eq!(effects("billing"), ["placed", "paid"]);

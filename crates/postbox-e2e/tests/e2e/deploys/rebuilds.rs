@@ -11,7 +11,7 @@ use postbox_testkit::page;
 on_all_servers! {
     a_gap_is_refused_with_the_earliest_time
     a_longer_history_goes_ahead_of_an_earlier_backfill
-    a_backfill_above_the_limit_pauses_no_other_consumer
+    a_queue_beside_its_outbox_has_no_limit
     killed_rebuilds_apply_each_event_once
     an_interrupted_rebuild_must_be_finished_or_given_up
 }
@@ -155,16 +155,14 @@ fn a_longer_history_goes_ahead_of_an_earlier_backfill(server: Server) {
     assert_in_order(&site.apply_numbers("search", 40), 0..40);
 }
 
-fn a_backfill_above_the_limit_pauses_no_other_consumer(server: Server) {
+fn a_queue_beside_its_outbox_has_no_limit(server: Server) {
     let site = DeploySite::new(server);
-    let relay = relay_with(&site, "7d", false);
-    site.deliver_numbers(0..40);
-    relay.stop();
-
-    site.postbox(recipe());
     let file = site.queue_file(&[("search", "events_max = 10"), ("mail", "")]);
     let _relay = site.folder.relay(&["--config", &file]);
-    site.publish_over(ORDERS, 40..45);
+
+    for numbers in [0..20, 20..40, 40..45] {
+        site.deliver_numbers(numbers);
+    }
 
     assert_in_order(&site.apply_numbers("mail", 45), 0..45);
     assert_in_order(&site.apply_numbers("search", 45), 0..45);

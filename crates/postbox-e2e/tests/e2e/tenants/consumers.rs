@@ -4,11 +4,14 @@
 
 use super::Platform;
 use crate::support::harness::until;
+use crate::table::failures::webhook_keys;
 
 on_both_servers!(
     a_relay_serves_the_consumers_that_others_declare
     each_tenant_keeps_its_types_until_a_command_removes_them
     an_answer_holds_for_a_tenant_that_comes_later
+    a_first_sink_leaves_no_tenants_subscriber_out
+    a_split_and_a_rebuild_reach_every_tenant
 );
 
 fn a_relay_serves_the_consumers_that_others_declare(platform: &Platform) {
@@ -57,7 +60,7 @@ fn an_answer_holds_for_a_tenant_that_comes_later(platform: &Platform) {
         let worker = uuid::Uuid::now_v7();
         let options = format!(r#"{{"worker": "{worker}", "process": "{worker}", "event_types": ["paid"]}}"#);
 
-        platform.sql_of(tenant, &format!("{call} SCHEMA.declare_worker('{consumer}', '{options}')"));
+        platform.sql_of(tenant, &format!("{call} SCHEMA.join_queue('{consumer}', '{options}')"));
         platform.sql_of(
             tenant,
             &format!("CALL SCHEMA.dispatch_leases('{consumer}', '{worker}', 'w', 1, '{{}}', 1, 1, '{{}}')"),
@@ -65,7 +68,11 @@ fn an_answer_holds_for_a_tenant_that_comes_later(platform: &Platform) {
     };
     let start_both = |tenant: &str| {
         start_worker(tenant, "billing");
-        platform.sql_of(tenant, "UPDATE SCHEMA.queue_declaration SET first_us = first_us - 3600000000");
+        platform.sql_of(
+            tenant,
+            "DELETE FROM SCHEMA.queue_counter;
+             INSERT INTO SCHEMA.queue_counter (consumer, first_applied_at) VALUES ('billing', '2020-01-01')",
+        );
         start_worker(tenant, "mail");
     };
     let waiting = |tenant| platform.sql_of(tenant, "SELECT count(may_replace) FROM SCHEMA.queue_consumer");
@@ -89,4 +96,47 @@ fn an_answer_holds_for_a_tenant_that_comes_later(platform: &Platform) {
         platform.publish("two", 1);
         waiting("two") == "0"
     });
+}
+
+fn a_first_sink_leaves_no_tenants_subscriber_out(platform: &Platform) {
+    let folder = &platform.folder;
+    platform.configure("", "[stream.main]");
+    platform.add(&["one"]);
+    folder.ok(&["consumers", "add", "mail", "--all-tenants", "--yes"]);
+    platform.publish("one", 1);
+
+    let webhook = webhook_keys(&crate::webhook::serve(|_, _| (200, "")));
+    platform.configure("", &format!("[stream.main]\n{webhook}"));
+    let refused = folder.relay(&[]);
+    refused.stderr.wait_for("consumer mail");
+    refused.kill();
+
+    platform.configure("", "[stream.main]");
+    let _relay = folder.relay(&[]);
+    until("the consumer has the event", || platform.sql_of("one", "SELECT count(*) FROM SCHEMA.queue") == "1");
+}
+
+fn a_split_and_a_rebuild_reach_every_tenant(platform: &Platform) {
+    let tenants = ["one", "two"];
+    let run = |line: &str| platform.folder.ok(&Vec::from_iter(line.split(' ').chain(["--all-tenants", "--yes"])));
+    let count_queued = |condition: &str| {
+        tenants.map(|tenant| platform.sql_of(tenant, &format!("SELECT count(*) FROM SCHEMA.queue WHERE {condition}")))
+    };
+
+    platform.configure("", "[stream.main]");
+    platform.add(&tenants);
+    run("consumers add app --type placed --type paid");
+    tenants.iter().for_each(|tenant| platform.publish(tenant, 1));
+
+    let _relay = platform.folder.relay(&[]);
+    until("both tenants have the event", || count_queued("consumer = 'app'") == ["1", "1"]);
+
+    run("consumers add billing --type placed");
+    run("consumers add mail --type paid");
+    run("consumers rename app billing mail");
+    assert_eq!(count_queued("consumer = 'billing'"), ["1", "1"]);
+
+    platform.folder.ok(&["pause", "billing", "--all-tenants"]);
+    run("consumers rebuild billing --allow-repeats");
+    assert_eq!(count_queued("NOT is_repeat AND state = 'new'"), ["1", "1"]);
 }

@@ -17,6 +17,13 @@ impl Run<'_> {
         let programs = self.consumers.iter().map(|(name, types)| program_of(name, &Vec::from_iter(types.clone())));
         let _workers = Vec::from_iter(programs.map(|program| program.start(site)));
 
+        // The release with the split has declared its parts again if it ran after the undo.
+        for part in &self.merged_parts {
+            let remove = || site.folder.run(&["consumers", "remove", part, "--yes"]).code == Some(0);
+            let is_listed = || site.postbox("consumers --json").contains(&format!("\"{part}\""));
+            until("the merged part is gone", || !is_listed() || remove());
+        }
+
         let mut report = String::new();
         let is_complete = eventually(|| {
             report = self.follow_all_hints();
