@@ -6,7 +6,7 @@
 //! A *stream* delivers one outbox to one sink, while its relay holds a *lease*, a time-limited lock in the database. A
 //! *receiver* moves a broker's messages into a consumer's queue.
 
-use crate::config::{Listen, MAIN_STREAM, Settings};
+use crate::config::{Listen, Settings};
 use crate::dashboard::Dashboard;
 use crate::destinations::{Admission, Reporters};
 use crate::expiry::Expiry;
@@ -14,11 +14,11 @@ use crate::failure::{Failure, with_causes};
 use crate::http;
 use crate::install::install_all;
 use crate::monitor::{self, Monitor};
-use crate::service::{ErrorKind, Service};
+use crate::service::{Service, require_served_subscribers};
 use crate::streams::{self, NamedStream};
 use crate::tenants::Tenants;
 use postbox_engine::internal::OutageLog;
-use postbox_engine::{SourceError, SourceErrorKind, Stopped, StreamCounters};
+use postbox_engine::{SourceError, Stopped, StreamCounters};
 use postbox_queue::internal::Receiver;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
@@ -232,19 +232,6 @@ impl Startup {
         // `tenures` counts how often a lease was acquired.
         self.counters.iter().any(|(_, counters)| counters.snapshot().tenures > 0)
     }
-}
-
-/// Fails if the stream would leave a subscriber without events.
-pub(crate) async fn require_served_subscribers(stream: &str, settings: Arc<Settings>) -> Result<(), SourceError> {
-    if stream != MAIN_STREAM {
-        return Ok(());
-    }
-
-    Service::new(&settings).require_served_subscribers().await.map_err(|error| {
-        let is_outage = error.kind == ErrorKind::Unavailable;
-        let kind = if is_outage { SourceErrorKind::Unavailable } else { SourceErrorKind::Refused };
-        SourceError::new(kind, error.with_hint())
-    })
 }
 
 /// Runs a stream until the stop signal, unless the stream belongs to another service or would leave a subscriber out.

@@ -1569,12 +1569,32 @@ END IF;
 END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 10) THEN
-IF false THEN
+IF ARRAY[
+  'routine is_repeat/0'
+] <@ ARRAY(
+SELECT 'routine ' || p.proname || '/' || (
+  SELECT count(*)
+  FROM unnest(p.proargtypes::oid[]) parameter
+  JOIN pg_type t ON t.oid = parameter
+  WHERE t.typnamespace = p.pronamespace)
+FROM pg_proc p
+WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
 -- compatible-from: 4
 -- A handler that `postbox consumers rebuild` runs again stores no event, and draws no sequence number.
+
+-- Whether this transaction repeats a handler for `postbox consumers rebuild`. The queue sets that for the transaction.
+CREATE FUNCTION "postbox".is_repeat()
+RETURNS boolean
+LANGUAGE sql STABLE PARALLEL SAFE
+AS $body$
+  SELECT (pg_catalog.current_setting('postbox.is_repeat', true) = 'on') IS TRUE
+$body$;
+
+-- Every writer needs this, even where default privileges withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION "postbox".is_repeat() TO PUBLIC;
 
 CREATE OR REPLACE FUNCTION "postbox".next_seq(aggregate_type text, aggregate_id text)
 RETURNS bigint
@@ -1585,7 +1605,7 @@ DECLARE
   seq bigint;
 BEGIN
   -- publish() stores nothing in this transaction, so a drawn number would leave a gap.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  IF "postbox".is_repeat() THEN
     RETURN 1 + coalesce((
       SELECT greatest(s.drawn, s.published)
       FROM "postbox".sequence s
@@ -1642,8 +1662,8 @@ BEGIN
       HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
   END IF;
 
-  -- A rebuild repeats only its handlers' own writes. The queue sets this for the transaction of such a handler.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  -- A rebuild repeats only its handlers' own writes.
+  IF "postbox".is_repeat() THEN
     RETURN coalesce(event_id, "postbox".uuid7());
   END IF;
 
@@ -1710,7 +1730,7 @@ BEGIN
   END IF;
 
   -- As in publish(), for a plain INSERT.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  IF "postbox".is_repeat() THEN
     DELETE FROM "postbox".outbox o
     WHERE o.id = NEW.id AND o.bin = NEW.bin;
     RETURN NULL;
@@ -1747,7 +1767,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '9faea47fa809c90d', 4);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '16b755c4e332708c', 4);
 END IF;
 END $postbox$;
 SET LOCAL standard_conforming_strings = on;

@@ -4,8 +4,7 @@
 //! - `batch` splits a batch into transactions. `postgres` or `mysql` then writes each `part`, and `pieces` splits large events.
 //! - `together` stores the small batches of several consumers in one transaction, and `ignored` records what they pass over.
 //! - `event` is what is stored. `unlisted` decides whether an event of an unlisted type is queued, and `lanes` picks its lane.
-//! - `new_types` records each type's first event, and keeps the events of new types for future consumers.
-//! - `arrivals` records which types have reached each consumer.
+//! - `new_types` records each type's first event, and keeps its events for future consumers. `arrivals` records who has got it.
 //! - `screening` tells a duplicate from a reused id, by the event's `digest`.
 //! - `lease` and `topics` fence the write: it fails if the receiver has lost its lease, or if the topic's revision has changed.
 //! - `receipts` reads what has arrived, and `reread` returns retried messages to the receiver.

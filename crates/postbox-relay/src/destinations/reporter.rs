@@ -95,16 +95,20 @@ impl Reporter {
         }
     }
 
-    pub(super) fn stream(&self) -> &str {
+    pub(crate) fn stream(&self) -> &str {
         &self.stream
     }
 
-    /// Like [`Reporter::admit`], before a tenant's turn. Until its first success, it also fails if a subscriber would get no events.
-    pub(crate) async fn admit_tenant(&self, settings: Settings) -> Result<(), SourceError> {
-        self.admit(&settings).await?;
+    /// Like [`Reporter::admit`], before a tenant's turn. Until its first success, it also runs the check of the subscribers.
+    pub(crate) async fn admit_tenant(
+        &self,
+        settings: &Settings,
+        check: impl Future<Output = Result<(), SourceError>>,
+    ) -> Result<(), SourceError> {
+        self.admit(settings).await?;
 
         if !self.serves_subscribers.load(Relaxed) {
-            Box::pin(crate::run::require_served_subscribers(&self.stream, Arc::new(settings))).await?;
+            check.await?;
             self.serves_subscribers.store(true, Relaxed);
         }
         Ok(())

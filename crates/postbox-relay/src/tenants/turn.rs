@@ -11,6 +11,7 @@ use super::policy::{Plan, Progress, SLICE, Verdict};
 use super::relays::Assignment;
 use crate::config::Settings;
 use crate::failure::{Failure, with_causes};
+use crate::service::require_served_subscribers;
 use crate::streams::NamedStream;
 use postbox_engine::internal::{TurnOptions, for_turn, is_retention_done, move_to_totals};
 use postbox_engine::{SourceError, Stopped, StreamCounters};
@@ -90,9 +91,10 @@ impl<'a> Turn<'a> {
 
             let (stop, stopped) = oneshot::channel::<()>();
             streams.push(RunningStream { name, counters: stream.counters(), claimed: 0, stop: Some(stop) });
-            let settings = settings.clone();
+            let settings = Arc::new(settings.clone());
             tasks.spawn(async move {
-                if let Err(error) = Box::pin(reporter.admit_tenant(settings)).await {
+                let check = Box::pin(require_served_subscribers(reporter.stream(), settings.clone()));
+                if let Err(error) = Box::pin(reporter.admit_tenant(&settings, check)).await {
                     return (position, Err(error));
                 }
 

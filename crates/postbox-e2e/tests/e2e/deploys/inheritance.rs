@@ -84,15 +84,17 @@ fn an_inherited_event_is_late_once_a_newer_one_is_applied(server: Server) {
 
 fn a_long_past_comes_in_pages_while_the_stream_goes_on(server: Server) {
     let site = DeploySite::unused(server);
+    site.create_effects();
     let _relay = site.lead("--consumer mail");
-    site.deliver_numbers(0..4_500);
+    site.deliver_numbers(0..2_050);
 
     site.call("subscribe('search')").unwrap();
     assert!(site.call("take('search', 1000)").unwrap().is_empty());
     assert_eq!(site.number(QUEUED), 2_000);
 
-    site.deliver_numbers(4_500..4_600);
-    assert_in_order(&site.apply_numbers("search", 4_600), 0..4_600);
+    site.deliver_numbers(2_050..2_100);
+    search().run_once(&site);
+    assert_in_order(&site.applied_numbers(), 0..2_100);
 }
 
 fn a_consumer_that_waits_inherits_only_after_the_answer(server: Server) {

@@ -2,7 +2,7 @@
 
 use super::Run;
 use crate::deploys::replica::{Release, Replica};
-use crate::deploys::worker::first_name;
+use crate::deploys::worker::{Program, first_name};
 use crate::support::harness::until;
 
 /// What only the user knows: these new names are an older consumer.
@@ -112,19 +112,24 @@ impl Run<'_> {
                 None => format!("consumers add {name} --yes"),
             };
             println!("seed {}: {answer}", self.seed);
-            until("the answer is accepted", || self.try_answer(&answer));
+            until("the answer is accepted", || self.try_answer(&name, &answer));
         }
     }
 
     /// A process that has stopped may count as running for a moment. The hint then says to repeat the command.
-    fn try_answer(&self, answer: &str) -> bool {
+    fn try_answer(&self, name: &str, answer: &str) -> bool {
         let exited = self.site.folder.run(&Vec::from_iter(answer.split(' ')));
         if exited.code == Some(0) {
             return true;
         }
 
         println!("seed {}: {}", self.seed, exited.stderr);
-        exited.failed_with(1, &["an older one still runs", "repeat the command"]);
+        if exited.stderr.contains("start each consumer that has taken over handlers") {
+            // Another program or an earlier release has had further handlers, which now have the new name too.
+            drop(Program::new(name, &Vec::from_iter(self.consumers[name].clone())).start(self.site));
+        } else {
+            exited.failed_with(1, &["an older one still runs", "repeat the command"]);
+        }
         false
     }
 }

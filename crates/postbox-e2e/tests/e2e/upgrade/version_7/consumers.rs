@@ -3,16 +3,16 @@
 //! The aggregate `a` has the events `placed` and `paid`. `b` has `placed`, `rated`, `returned` and `paid`. The last four
 //! consumers were declared after those events, and `b` then got another `paid`, and a `rated` that is still in the outbox. The
 //! types `rated` and `returned` are new, so `queue_future` has their first events.
-//!
-//! | Consumer | Types | History |
-//! |---|---|---|
-//! | `billing` | `placed`, `paid` | It has applied the first event of `a` |
-//! | `keeping` | `placed` | It has applied its events, and keeps those of the new types |
-//! | `late` | `paid`, `rated` | It got its handler for `rated` after it had applied the next event, so the first `rated` is late |
-//! | `heir` | `rated` | It has inherited the events of both new types |
-//! | `invoicing` | `placed`, `paid` | It waits, because it may be `billing` under a new name |
-//! | `search` | `placed`, `paid` | Its backfill of all events was interrupted |
-//! | `still-new` | `paid`, `rated`, `returned` | Its worker ended before the first heartbeat, so it has inherited nothing yet |
+
+// | Consumer | Types | History |
+// |---|---|---|
+// | `billing` | `placed`, `paid` | It has applied the first event of `a` |
+// | `keeping` | `placed` | It has applied its events, and keeps those of the new types |
+// | `late` | `paid`, `rated` | It got its handler for `rated` after it had applied the next event, so the first `rated` is late |
+// | `heir` | `rated` | It has inherited the events of both new types |
+// | `invoicing` | `placed`, `paid` | It waits, because it may be `billing` under a new name |
+// | `search` | `placed`, `paid` | Its backfill of all events was interrupted |
+// | `still-new` | `paid`, `rated`, `returned` | Its worker ended before the first heartbeat, so it has inherited nothing yet |
 
 use super::upgrade;
 use crate::support::harness::Folder;

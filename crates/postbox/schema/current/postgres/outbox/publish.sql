@@ -35,6 +35,17 @@ RETURN CASE
     || @.value like_regex "[\r\n]")')
 END;
 
+-- Whether this transaction repeats a handler for `postbox consumers rebuild`. The queue sets that for the transaction.
+CREATE FUNCTION {schema}.is_repeat()
+RETURNS boolean
+LANGUAGE sql STABLE PARALLEL SAFE
+AS $body$
+  SELECT (pg_catalog.current_setting('postbox.is_repeat', true) = 'on') IS TRUE
+$body$;
+
+-- Every writer needs this, even where default privileges withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION {schema}.is_repeat() TO PUBLIC;
+
 -- Writes an event in the caller's transaction, and returns its event id. With `ordered`, the writers of one aggregate
 -- take turns until they commit.
 CREATE FUNCTION {schema}.publish(
@@ -74,8 +85,8 @@ BEGIN
       HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
   END IF;
 
-  -- A rebuild repeats only its handlers' own writes. The queue sets this for the transaction of such a handler.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  -- A rebuild repeats only its handlers' own writes.
+  IF {schema}.is_repeat() THEN
     RETURN coalesce(event_id, {schema}.uuid7());
   END IF;
 

@@ -45,7 +45,7 @@ DECLARE
   seq bigint;
 BEGIN
   -- publish() stores nothing in this transaction, so a drawn number would leave a gap.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  IF {schema}.is_repeat() THEN
     RETURN 1 + coalesce((
       SELECT greatest(s.drawn, s.published)
       FROM {schema}.sequence s

@@ -142,7 +142,7 @@ BEGIN
   END IF;
 
   -- As in publish(), for a plain INSERT.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  IF {schema}.is_repeat() THEN
     DELETE FROM {schema}.outbox o
     WHERE o.id = NEW.id AND o.bin = NEW.bin;
     RETURN NULL;

@@ -1,6 +1,17 @@
 -- compatible-from: 4
 -- A handler that `postbox consumers rebuild` runs again stores no event, and draws no sequence number.
 
+-- Whether this transaction repeats a handler for `postbox consumers rebuild`. The queue sets that for the transaction.
+CREATE FUNCTION {schema}.is_repeat()
+RETURNS boolean
+LANGUAGE sql STABLE PARALLEL SAFE
+AS $body$
+  SELECT (pg_catalog.current_setting('postbox.is_repeat', true) = 'on') IS TRUE
+$body$;
+
+-- Every writer needs this, even where default privileges withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION {schema}.is_repeat() TO PUBLIC;
+
 CREATE OR REPLACE FUNCTION {schema}.next_seq(aggregate_type text, aggregate_id text)
 RETURNS bigint
 LANGUAGE plpgsql SECURITY DEFINER
@@ -10,7 +21,7 @@ DECLARE
   seq bigint;
 BEGIN
   -- publish() stores nothing in this transaction, so a drawn number would leave a gap.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  IF {schema}.is_repeat() THEN
     RETURN 1 + coalesce((
       SELECT greatest(s.drawn, s.published)
       FROM {schema}.sequence s
@@ -67,8 +78,8 @@ BEGIN
       HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
   END IF;
 
-  -- A rebuild repeats only its handlers' own writes. The queue sets this for the transaction of such a handler.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  -- A rebuild repeats only its handlers' own writes.
+  IF {schema}.is_repeat() THEN
     RETURN coalesce(event_id, {schema}.uuid7());
   END IF;
 
@@ -135,7 +146,7 @@ BEGIN
   END IF;
 
   -- As in publish(), for a plain INSERT.
-  IF current_setting('postbox.is_repeat', true) = 'on' THEN
+  IF {schema}.is_repeat() THEN
     DELETE FROM {schema}.outbox o
     WHERE o.id = NEW.id AND o.bin = NEW.bin;
     RETURN NULL;
