@@ -111,10 +111,14 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
     }
 
     let mut to = from;
+    let mut locked = None;
+
     for step in part.steps.iter().filter(|step| step.version > from) {
         if from > 0 && replaces_routines(step) {
             // Workers must not call a routine between its DROP and its CREATE.
-            let locked = if part.name == "queue" { Some(lock_queue(target, database).await?) } else { None };
+            if part.name == "queue" && locked.is_none() {
+                locked = Some(lock_queue(target, database).await?);
+            }
             let grants = replacement::grants(conn, database).await;
 
             let this_step = (part.name, step.version);
@@ -137,7 +141,10 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
                     replacement::copy_table_grants(conn, database, "queue", table).await;
                 }
             }
-            if let Some(locked) = locked {
+
+            // A step leaves out the routines that a later one installs, so workers must not run between the two.
+            let goes_on = applied.is_ok() && part.steps.get(step.version as usize).is_some_and(replaces_routines);
+            if let Some(locked) = locked.take_if(|_| !goes_on) {
                 let _ = locked.disconnect().await;
             }
             applied?;

@@ -470,7 +470,11 @@ mod tests {
             assert_eq!(step.version, n as i32 + 1);
             let statements = step.script().lines().filter(|line| !line.trim_start().starts_with("--"));
             let words: Vec<String> = statements.flat_map(str::split_whitespace).map(str::to_lowercase).collect();
-            assert!(words.windows(2).all(|pair| pair[0] != "drop" || ["constraint", "trigger"].contains(&&*pair[1])));
+            assert!(
+                words
+                    .windows(2)
+                    .all(|pair| pair[0] != "drop" || ["constraint", "trigger", "function"].contains(&&*pair[1]))
+            );
         }
     }
 }

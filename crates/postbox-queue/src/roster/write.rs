@@ -156,11 +156,11 @@ impl Queue {
         match consumer.and_then(|consumer| consumer.current().find(|stored| stored.declarer == declarer)) {
             Some(stored) if lifetime.is_zero() || stored.live_until > renew_before => Vec::new(),
             Some(_) => vec![self.renew_sql(own, lifetime)],
-            None => self.add_declaration_sql(own, lifetime),
+            None => self.add_declaration_sql(own, roster, lifetime),
         }
     }
 
-    fn add_declaration_sql(&self, own: &OwnDeclaration, lifetime: Duration) -> Vec<String> {
+    fn add_declaration_sql(&self, own: &OwnDeclaration, roster: &Roster, lifetime: Duration) -> Vec<String> {
         let schema = &self.schema;
         let name = self.dialect.literal(&own.consumer);
 
@@ -187,12 +187,16 @@ impl Queue {
         );
 
         let mut statements = self.create_consumer_sql(&name, own.recognition, true);
-        statements.extend([
-            update_consumer,
-            add_declaration,
-            self.renew_sql(own, lifetime),
-            self.choose_order_sql(&name),
-        ]);
+        statements.extend([update_consumer, add_declaration, self.renew_sql(own, lifetime)]);
+
+        // Most consumers keep their order, and their relay then needs no routine here.
+        let needs_no_order = |options: &Options| options.policy.get("order").is_some_and(|order| order == "none");
+        let may_change_order = |stored: &StoredConsumer| {
+            stored.is_unordered || stored.declarations.iter().any(|it| needs_no_order(&it.options))
+        };
+        if needs_no_order(&own.options) || roster.get(&own.consumer).is_some_and(may_change_order) {
+            statements.push(self.choose_order_sql(&name));
+        }
 
         // MySQL stores large events in pieces, which stay behind when their event is deleted.
         statements.extend((self.dialect == Dialect::MySql).then(|| self.delete_orphans_sql(&own.consumer)));

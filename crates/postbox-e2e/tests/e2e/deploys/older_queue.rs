@@ -112,7 +112,7 @@ fn commands_fail_with_the_upgrade_step(server: Server) {
             ["status", "consumers", "consumers add mail --yes", "events list --consumer billing", "pause billing"]
         {
             let exited = site.folder.run(&Vec::from_iter(command.split(' ')));
-            exited.failed_with(1, &[OUTDATED, "`postbox migrate`", "Upgrading from 0.6.0"]);
+            exited.failed_with(1, &[OUTDATED, "`postbox migrate`", "Upgrading from 0.7.0"]);
         }
 
         let check = site.folder.run(&["check"]);
@@ -146,7 +146,7 @@ fn the_printed_script_upgrades_too(server: Server) {
 
     let script =
         site.folder.ok(&["migrate", "queue", "--print", "--from", &released_version(server).to_string()]).stdout;
-    assert!(!script.contains(".complete("), "the script replaces a routine that has not changed");
+    assert!(!script.contains(".unsubscribe("), "the script replaces a routine that has not changed");
 
     if server.is_postgres() {
         site.sql(&script);
