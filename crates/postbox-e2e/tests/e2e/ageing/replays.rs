@@ -147,9 +147,7 @@ fn a_replay_can_name_one_consumer(server: Server) {
 
     site.postbox("events replay --since 90d --consumer search --dry-run");
     site.postbox("events replay --type old --consumer search --yes");
-
-    // The new consumer has also inherited `recent`, which it keeps for its first worker.
-    assert_eq!(site.sql("SELECT consumer, event_type FROM postbox.queue WHERE state = 'new'"), [["search", "old"]]);
+    assert_eq!(site.sql("SELECT consumer, event_type FROM postbox.queue"), [["search", "old"]]);
 
     let output = site.postbox("events replay --since 90d --consumer billing --yes");
     assert!(output.contains("1 events are left out") && output.contains("--allow-repeats"), "{output}");

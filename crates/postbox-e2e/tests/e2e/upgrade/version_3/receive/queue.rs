@@ -186,7 +186,7 @@ fn postgres_workers_keep_their_privileges_and_their_commit_policy() {
     as_worker(&format!("SELECT postbox.queue_serve('billing', '{lease}', 'new', 1, '{{}}', 1, 1, false, false)"));
     as_worker(&format!(r#"SELECT postbox.declare_worker('billing', '{{"worker": "{lease}"}}')"#));
 
-    assert_eq!(database.sql("SELECT failures > 0 FROM postbox.queue_counter"), [["t"]]);
+    assert_eq!(database.sql("SELECT sum(failures) > 0 FROM postbox.queue_counter"), [["t"]]);
     // Existing consumers may have handlers that commit by themselves, so the migration must keep allowing that.
     assert_eq!(database.sql("SELECT bool_or(refuses_commit) FROM postbox.queue_consumer"), [["f"]]);
 }
