@@ -143,6 +143,9 @@ fn a_late_replay_brings_a_topic_that_the_consumer_has_added(server: Server) {
 
 fn a_replay_can_name_one_consumer(server: Server) {
     let site = aged_site(server);
+
+    // The new consumer would otherwise inherit the events.
+    site.pass_an_hour();
     site.postbox("consumers add search --yes");
 
     site.postbox("events replay --since 90d --consumer search --dry-run");

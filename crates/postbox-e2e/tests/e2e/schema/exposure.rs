@@ -23,8 +23,14 @@ const SUPABASE: &str = "
     CREATE FUNCTION next_seq(integer) RETURNS integer SECURITY DEFINER RETURN 1;";
 
 /// What [`reachable`] finds once only the application's objects are left, and the functions that only read flags.
-const HARMLESS: [&str; 5] =
-    ["next_seq(integer)", "queue_is_copy()", "queue_of_orders", "queue_of_orders_id_seq", "queue_outbox_faults()"];
+const HARMLESS: [&str; 6] = [
+    "next_seq(integer)",
+    "queue_inspect_stream(timestamp with time zone)",
+    "queue_is_copy()",
+    "queue_of_orders",
+    "queue_of_orders_id_seq",
+    "queue_outbox_faults()",
+];
 
 const ALL_PARTS: [&str; 5] = ["migrate", "outbox", "queue", "requests", "audit"];
 const WARNING: &str = "are granted to";

@@ -44,7 +44,7 @@ struct Versions {
 }
 
 /// Earlier releases had no queue.
-const RELEASES: [Release; 5] = [
+const RELEASES: [Release; 6] = [
     Release {
         name: "0.3",
         postgres: Versions { outbox: 5, inbox: 2, queue: 1 },
@@ -73,6 +73,12 @@ const RELEASES: [Release; 5] = [
         name: "0.7",
         postgres: Versions { outbox: 9, inbox: 3, queue: 10 },
         mysql: Versions { outbox: 3, inbox: 4, queue: 8 },
+        sqlite_outbox: 3,
+    },
+    Release {
+        name: "0.8",
+        postgres: Versions { outbox: 10, inbox: 3, queue: 11 },
+        mysql: Versions { outbox: 3, inbox: 4, queue: 9 },
         sqlite_outbox: 3,
     },
 ];

@@ -52,6 +52,11 @@ public final class TestDatabase {
 
     public static void clear() {
         JDBC.sql("DELETE FROM orders; DELETE FROM invoices; DELETE FROM postbox.outbox").update();
+
+        // Once an event was applied, a new consumer would wait for an answer about the consumers of earlier tests.
+        JDBC.sql("""
+            UPDATE postbox.queue_counter SET first_applied_at = NULL;
+            UPDATE postbox.queue_lease SET ended_at = now() + interval '1 day' WHERE state = 'done'""").update();
     }
 
     public static List<String> column(String sql, Object... parameters) {
