@@ -4,7 +4,7 @@
 //! - `admin` serves the commands for events. `resolve` retries and discards events, `erase` erases them, and `pause` pauses a
 //!   consumer.
 //! - `editor` adds and removes consumers, `lists` changes their types and topics, and `backfill` delivers older events.
-//!   `membership` has the SQL for the first two, and `placement` that for a backfill. A `rebuild` is a backfill that repeats events.
+//!   `membership` has the SQL for the first two, and `placement` that for a backfill. A `rebuild` repeats applied events.
 //! - `rename` decides whether a consumer can be renamed or split, `split` has the rules that only a split has, and `merge` has
 //!   the SQL.
 //! - `relocation` moves a consumer to another database, to which `transfer` copies its rows.

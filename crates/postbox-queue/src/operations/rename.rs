@@ -162,7 +162,8 @@ impl RosterEditor {
                         format!(
                             "{first} and {second} have queued different events of one aggregate, whose order is unknown"
                         ),
-                        "if the handlers tolerate any order, add --allow-late; otherwise let the workers of one of them empty its queue",
+                        "if the handlers tolerate any order, add --allow-late; otherwise let the workers \
+                         of one of them empty its queue",
                     ));
                 }
 

@@ -92,7 +92,8 @@ impl RosterEditor {
         Ok(parts.into_iter().filter(|part| !part.is_removed()).map(|part| part.name.clone()).collect())
     }
 
-    /// The old name has one handler for a type that two parts share. It can neither run nor skip an event that only one has applied.
+    /// The old name has one handler for a type that two parts share. It can neither run nor skip an event that only one
+    /// has applied.
     pub(super) async fn require_same_progress(&self, old: &str, split: &Split) -> Result<(), RequestError> {
         let names = self.parts_in_use(split)?;
 
@@ -116,8 +117,8 @@ impl RosterEditor {
                     return Err(RequestError::refused(
                         format!("{ahead} has applied events of a shared type that {behind} has not applied"),
                         format!(
-                            "run the workers of {behind} beside those of {ahead} until they have caught up, or discard those events, which `postbox events \
-                             list --consumer {}` shows; then repeat the command",
+                            "run the workers of {behind} beside those of {ahead} until they have caught up, or discard \
+                             those events, which `postbox events list --consumer {}` shows; then repeat the command",
                             shell_quote(behind)
                         ),
                     ));
@@ -137,8 +138,8 @@ fn require_none_left(old: &str, types: &BTreeSet<String>) -> Result<(), RequestE
     Err(RequestError::refused(
         format!("none of the new names has these types of consumer {old}: {}", join(types, ", ")),
         format!(
-            "start each consumer that has taken over handlers, and name it too, or {old} itself if it keeps them; if nobody handles \
-             them any more, run `postbox consumers remove {} {}`",
+            "start each consumer that has taken over handlers, and name it too, or {old} itself if it keeps them; if \
+             nobody handles them any more, run `postbox consumers remove {} {}`",
             shell_quote(old),
             flags("--type", types)
         ),

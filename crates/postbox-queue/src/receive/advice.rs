@@ -104,8 +104,8 @@ pub(crate) fn waits(queue: &Queue, name: &str, older: &str, successors: &[String
         problem: format!("consumer {name} is new and waits, because it shares an event type with {older}"),
         hint: format!(
             "if it has taken over handlers of {quoted}, run `postbox consumers rename {quoted} {names}`, whose new names must \
-             be all that have handlers of {quoted} now; if it is another consumer, run `postbox consumers add {own}`; a migration \
-             answers the same in every new database with `{declare}`",
+             be all that have handlers of {quoted} now; if it is another consumer, run `postbox consumers add {own}`; a \
+             migration answers the same in every new database with `{declare}`",
             names = join(names.into_iter().map(shell_quote), " "),
         ),
     }

@@ -153,7 +153,8 @@ impl Link {
         let payload = event.payload.as_deref().filter(|_| fits);
 
         format!(
-            "({now}, {event_id}, {lane}, {digest}, {aggregate_seq}, {schema_version}, {texts}, {headers}, {payload}, {published_at})",
+            "({now}, {event_id}, {lane}, {digest}, {aggregate_seq}, {schema_version}, {texts}, \
+             {headers}, {payload}, {published_at})",
             published_at = event.published_sql(dialect),
             now = queue.now_sql(),
             event_id = queue.uuid_sql(event.event_id),

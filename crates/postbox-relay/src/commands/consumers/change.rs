@@ -183,8 +183,8 @@ pub(super) async fn rename(service: &Service, Rename { old, new, allow_late, cha
         format!("rename: consumer {old} has become {to} already; if that command was interrupted, this one finishes it")
     } else if plan.is_split() {
         format!(
-            "split: consumer {old} becomes {to}; each gets its inbox, its position, and those of its queued events ({events}) that \
-             have that name's types; the stream waits while the inbox is copied"
+            "split: consumer {old} becomes {to}; each gets its inbox, its position, and those of its queued events ({events}) \
+             that have that name's types; the stream waits while the inbox is copied"
         )
     } else if plan.is_undo() {
         format!(

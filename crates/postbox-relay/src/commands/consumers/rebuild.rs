@@ -42,8 +42,8 @@ pub(super) async fn run(
     }
 
     let preview = format!(
-        "rebuild: consumer {name} gets {} past events, and is paused meanwhile; for the {} that it has applied before, its handlers publish \
-         nothing, and those without a transaction are not called",
+        "rebuild: consumer {name} gets {} past events, and is paused meanwhile; for the {} that it has applied before, \
+         its handlers publish nothing, and those without a transaction are not called",
         plan.missing, plan.repeats
     );
     if !change.is_approved(&mut membership, &preview).await? {
