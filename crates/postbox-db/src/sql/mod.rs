@@ -21,7 +21,7 @@ pub use failure::table_changed;
 pub use filter::{error_filter, header_filter, inbox_dead_sql, name_filter};
 pub use postgres::{TABLE_CHANGED, failed as postgres_failed};
 pub use purpose::Purpose;
-pub use row::Row;
+pub use row::{Column, Row};
 pub use zone::Zone;
 
 use postbox_engine::SourceError;

@@ -53,8 +53,7 @@ pub(super) async fn run(connection: &mut Conn, action: &str, sql: &str, rows: &m
         let mut results = connection.query_iter(sql).await?;
         while !results.is_empty() {
             while let Some(row) = results.next().await? {
-                // This `unwrap` is the driver's method that returns a row's values.
-                rows.push(Row::MySql(row.unwrap()));
+                rows.push(Row::MySql(row));
             }
         }
         results.drop_result().await?; // reports the error of a last statement without rows

@@ -7,9 +7,35 @@ use std::borrow::Cow;
 pub enum Row {
     Postgres(tokio_postgres::SimpleQueryRow),
     #[cfg(feature = "mysql")]
-    MySql(Vec<mysql_async::Value>),
+    MySql(mysql_async::Row),
     /// Values that came from the WAL.
     Cells(Vec<Option<bytes::Bytes>>),
+}
+
+/// A column's position from 0, or its name. Read a row of more than three columns by name, unless its reader is hot.
+pub trait Column: Copy {
+    /// # Panics
+    /// If the query has no column of this name.
+    fn position(self, row: &Row) -> usize;
+}
+
+impl Column for usize {
+    fn position(self, _: &Row) -> usize {
+        self
+    }
+}
+
+impl Column for &str {
+    fn position(self, row: &Row) -> usize {
+        let position = match row {
+            Row::Postgres(row) => row.columns().iter().position(|column| column.name() == self),
+            // MySQL names the columns of its catalog in upper case.
+            #[cfg(feature = "mysql")]
+            Row::MySql(row) => row.columns_ref().iter().position(|it| it.name_ref().eq_ignore_ascii_case(self.as_bytes())),
+            Row::Cells(_) => None,
+        };
+        position.unwrap_or_else(|| panic!("the query has no column {self}"))
+    }
 }
 
 /// 9999-12-31, in microseconds since the Unix epoch. Later times, including `infinity`, are clamped to it.
@@ -18,7 +44,9 @@ const MICROS_MAX: i64 = 253_402_214_400_000_000;
 impl Row {
     /// A cell's content. `None` is NULL, and `Err` is PostgreSQL text that is not UTF-8, which the driver withholds.
     #[allow(clippy::result_unit_err, reason = "the driver reports nothing more")]
-    pub fn cell(&self, column: usize) -> Result<Option<&[u8]>, ()> {
+    pub fn cell(&self, column: impl Column) -> Result<Option<&[u8]>, ()> {
+        let column = column.position(self);
+
         match self {
             Row::Postgres(row) => row.try_get(column).map(|cell| cell.map(str::as_bytes)).map_err(drop),
             #[cfg(feature = "mysql")]
@@ -31,53 +59,53 @@ impl Row {
     }
 
     /// A cell as text, with invalid UTF-8 replaced.
-    pub fn optional_text(&self, column: usize) -> Option<Cow<'_, str>> {
+    pub fn optional_text(&self, column: impl Column) -> Option<Cow<'_, str>> {
         self.cell(column).map_or(Some("\u{fffd}".into()), |cell| cell.map(String::from_utf8_lossy))
     }
 
     /// A cell as text. NULL is empty.
-    pub fn text(&self, column: usize) -> String {
+    pub fn text(&self, column: impl Column) -> String {
         self.optional_text(column).unwrap_or_default().into_owned()
     }
 
-    pub fn optional_string(&self, column: usize) -> Option<String> {
+    pub fn optional_string(&self, column: impl Column) -> Option<String> {
         self.optional_text(column).map(Cow::into_owned)
     }
 
     /// An integer cell. A decimal whose fraction is zero, such as `12.0000`, counts as an integer.
-    pub fn optional_int(&self, column: usize) -> Result<Option<i64>, SourceError> {
+    pub fn optional_int(&self, column: impl Column) -> Result<Option<i64>, SourceError> {
         let Some(text) = self.optional_text(column) else { return Ok(None) };
         let digits = match text.split_once('.') {
             Some((whole, fraction)) if fraction.bytes().all(|digit| digit == b'0') => whole,
             _ => &text,
         };
 
-        digits.parse().map(Some).map_err(|_| no_number(column))
+        digits.parse().map(Some).map_err(|_| no_number(column.position(self)))
     }
 
     /// An integer cell. NULL is 0.
-    pub fn int(&self, column: usize) -> Result<i64, SourceError> {
+    pub fn int(&self, column: impl Column) -> Result<i64, SourceError> {
         Ok(self.optional_int(column)?.unwrap_or(0))
     }
 
     /// A key of a user's table. `None` if it is NULL or no `i64`, as an unsigned 64-bit key can be. Such a key is valid,
     /// but the checks that compare keys as numbers leave it out.
-    pub fn numbered_key(&self, column: usize) -> Option<i64> {
+    pub fn numbered_key(&self, column: impl Column) -> Option<i64> {
         self.optional_text(column)?.parse().ok()
     }
 
     /// A condition that `Dialect::flag` selected as 1 or 0. NULL is false.
-    pub fn flag(&self, column: usize) -> Result<bool, SourceError> {
+    pub fn flag(&self, column: impl Column) -> Result<bool, SourceError> {
         Ok(self.int(column)? != 0)
     }
 
     /// A time that `Dialect::micros` selected, in microseconds since the Unix epoch. The cell may have a fraction.
-    pub fn micros(&self, column: usize) -> Result<Option<i64>, SourceError> {
+    pub fn micros(&self, column: impl Column) -> Result<Option<i64>, SourceError> {
         let Some(text) = self.optional_text(column) else { return Ok(None) };
 
         match text.parse::<f64>() {
             Ok(micros) if !micros.is_nan() => Ok(Some((micros.round() as i64).clamp(0, MICROS_MAX))),
-            _ => Err(no_number(column)),
+            _ => Err(no_number(column.position(self))),
         }
     }
 
@@ -94,10 +122,10 @@ impl Row {
 }
 
 /// The error counts columns from 1, as SQL does. It leaves out the cell's text, which could be a payload.
-fn no_number(column: usize) -> SourceError {
+fn no_number(position: usize) -> SourceError {
     refused(format!(
         "column {position} of a query's result holds no number that postbox can read; hint: run `postbox check`",
-        position = column + 1,
+        position = position + 1,
     ))
 }
 
