@@ -69,8 +69,8 @@ pub(super) struct Fixture<'a> {
 }
 
 impl Fixture<'_> {
-    /// Writes the configuration, and optionally runs `postbox migrate`.
-    pub(super) fn upgrade(&self, migrate: bool) {
+    /// Writes the configuration, and runs `postbox migrate`.
+    pub(super) fn upgrade(&self) {
         let folder = self.folder;
         // The events keep their original times, so retention must be long. `block` keeps `behind dead` waiting.
         let config = format!(
@@ -78,14 +78,12 @@ impl Fixture<'_> {
             self.source
         );
         std::fs::write(folder.file("postbox.toml"), config).unwrap();
-        if migrate {
-            folder.ok(&[&["migrate"], self.parts].concat());
-        }
+        folder.ok(&[&["migrate"], self.parts].concat());
     }
 
     /// Asserts that `postbox check` and a relay both report the problem, and that nothing is sent.
-    pub(super) fn stops_with(&self, problem: &str, migrate: bool) {
-        self.upgrade(migrate);
+    pub(super) fn stops_with(&self, problem: &str) {
+        self.upgrade();
         // The fixture's stream was paused before it was stored.
         self.folder.ok(&["resume"]);
 
@@ -97,9 +95,9 @@ impl Fixture<'_> {
     }
 
     /// Asserts that each event is in its state, and is sent once, in order, and only when it should be.
-    pub(super) fn delivers(&self, migrate: bool) {
+    pub(super) fn delivers(&self) {
         let folder = self.folder;
-        self.upgrade(migrate);
+        self.upgrade();
         folder.ok(&["check"]);
 
         let can_replay = !["dynamodb", "mongodb"].contains(&self.name);

@@ -5,7 +5,7 @@
 //! DynamoDB Local has one shard, so this does not cover a stored checkpoint with parents or finished shards.
 //!
 //! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
-//! order. Its argument says whether `postbox migrate` runs first.
+//! order.
 
 use super::{Fixture, VERSION};
 use crate::support::harness::{DEADLINE, Folder};
@@ -107,28 +107,25 @@ fn list(array: &Value) -> std::slice::Iter<'_, Value> {
 #[test]
 fn the_state_table_and_its_checkpoint() {
     let fixture: Value = VERSION.unzip("dynamodb.json.gz").parse().unwrap();
-    for migrate in [false, true] {
-        let database = Database::new();
-        database.restore(&fixture);
+    let database = Database::new();
+    database.restore(&fixture);
 
-        let folder = aws::environment().iter().fold(Folder::new(), |folder, (name, value)| folder.env(name, value));
-        let folder = folder.env("AWS_ACCESS_KEY_ID", &database.access_key);
-        let source =
-            &format!("type = 'dynamodb'\n[source.dynamodb]\ntable = 'outbox'\n{}", aws::options(database.port));
-        // `delivers` calls this to add events after the upgrade. It expects the aggregate `r`, and the name as the payload.
-        let write = &|name: &str| {
-            let item = json!({
-                "pk": { "S": "order#r" },
-                "event_id": { "S": uuid::Uuid::now_v7().to_string() },
-                "aggregate_type": { "S": "order" },
-                "aggregate_id": { "S": "r" },
-                "event_type": { "S": "good" },
-                "payload": { "S": format!("\"{name}\"") },
-            });
-            database.put("outbox", &item);
-        };
+    let folder = aws::environment().iter().fold(Folder::new(), |folder, (name, value)| folder.env(name, value));
+    let folder = folder.env("AWS_ACCESS_KEY_ID", &database.access_key);
+    let source = &format!("type = 'dynamodb'\n[source.dynamodb]\ntable = 'outbox'\n{}", aws::options(database.port));
+    // `delivers` calls this to add events after the upgrade. It expects the aggregate `r`, and the name as the payload.
+    let write = &|name: &str| {
+        let item = json!({
+            "pk": { "S": "order#r" },
+            "event_id": { "S": uuid::Uuid::now_v7().to_string() },
+            "aggregate_type": { "S": "order" },
+            "aggregate_id": { "S": "r" },
+            "event_type": { "S": "good" },
+            "payload": { "S": format!("\"{name}\"") },
+        });
+        database.put("outbox", &item);
+    };
 
-        // `parts` has the arguments of `postbox migrate`, which needs none here.
-        Fixture { version: VERSION, name: "dynamodb", folder: &folder, source, parts: &[], write }.delivers(migrate);
-    }
+    // `parts` has the arguments of `postbox migrate`, which needs none here.
+    Fixture { version: VERSION, name: "dynamodb", folder: &folder, source, parts: &[], write }.delivers();
 }

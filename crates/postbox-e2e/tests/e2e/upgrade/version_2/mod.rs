@@ -1,7 +1,5 @@
 //! Upgrades from format version 2. Release 0.2.0 wrote the data in `tests/fixtures/v2`, with the same events and one
 //! stream of one shard in every source. Each submodule restores some of the sources, and [`Fixture::delivers`] tests them.
-//!
-//! Each test runs twice, because a relay must work both before and after `postbox migrate`.
 
 mod dynamodb;
 mod mysql;

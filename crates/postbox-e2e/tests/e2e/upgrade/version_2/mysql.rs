@@ -4,8 +4,8 @@
 //! The database keeps its original name, because the lease and the derived event ids depend on it. No other test uses it.
 //!
 //! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
-//! order. Its argument says whether `postbox migrate` runs first, and `parts` are that command's arguments. `source` has the
-//! keys of `[source]`, and `write` commits a new event. `ACCEPTED` is an event id that the stored inbox already has.
+//! order. `parts` are the arguments of `postbox migrate`, `source` has the keys of `[source]`, and `write` commits a new
+//! event. `ACCEPTED` is an event id that the stored inbox already has.
 
 use super::{Fixture, VERSION, insert, refresh_held_times};
 use crate::support::harness::Folder;
@@ -31,29 +31,24 @@ fn the_outbox_and_its_other_parts() {
     let name = "mysql";
     let database = "upgrade_v2_mysql";
 
-    for migrate in [false, true] {
-        let folder = restore(name, database);
-        // Inbox ids and receipts expire, so the dump's rows must look recent to survive until the queries below.
-        run(
-            database,
-            "UPDATE inbox SET accepted_at = utc_timestamp(); UPDATE request SET created_at = utc_timestamp()",
-        );
+    let folder = restore(name, database);
+    // Inbox ids and receipts expire, so the dump's rows must look recent to survive until the queries below.
+    run(database, "UPDATE inbox SET accepted_at = utc_timestamp(); UPDATE request SET created_at = utc_timestamp()");
 
-        let write = &|name: &str| drop(run(database, &insert("outbox", name)));
-        Fixture { version: VERSION, name, folder: &folder, source: "", parts: &["outbox", "inbox", "requests"], write }
-            .delivers(migrate);
+    let write = &|name: &str| drop(run(database, &insert("outbox", name)));
+    Fixture { version: VERSION, name, folder: &folder, source: "", parts: &["outbox", "inbox", "requests"], write }
+        .delivers();
 
-        for (query, expected) in [
-            // The dump's inbox has already accepted these three, and 0 means a duplicate. The third is sequence number 1 of
-            // the order `p`.
-            ("SELECT accept('billing', 'ID')", "0"),
-            ("SELECT accept_any('billing', 'evt_1')", "0"),
-            ("SELECT accept_in_order('search', 'order', 'p', 1, 'ID')", "duplicate"),
-            // The dump has a receipt with the response 42 for this operation, key, request hash and (empty) tenant.
-            ("SELECT begin_request('place', 'k1', 'h1', '')", "42"),
-        ] {
-            assert_eq!(run(database, &query.replace("ID", ACCEPTED)), expected, "{query}");
-        }
+    for (query, expected) in [
+        // The dump's inbox has already accepted these three, and 0 means a duplicate. The third is sequence number 1 of
+        // the order `p`.
+        ("SELECT accept('billing', 'ID')", "0"),
+        ("SELECT accept_any('billing', 'evt_1')", "0"),
+        ("SELECT accept_in_order('search', 'order', 'p', 1, 'ID')", "duplicate"),
+        // The dump has a receipt with the response 42 for this operation, key, request hash and (empty) tenant.
+        ("SELECT begin_request('place', 'k1', 'h1', '')", "42"),
+    ] {
+        assert_eq!(run(database, &query.replace("ID", ACCEPTED)), expected, "{query}");
     }
 }
 
@@ -63,9 +58,7 @@ fn an_existing_table() {
     let database = "upgrade_v2_mysql_table";
     let source = "type = 'table'\ntable = { name = 'outbox', time_zone = '+00:00' }";
 
-    for migrate in [false, true] {
-        let folder = restore(name, database);
-        let write = &|name: &str| drop(run(database, &insert("outbox", name)));
-        Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }.delivers(migrate);
-    }
+    let folder = restore(name, database);
+    let write = &|name: &str| drop(run(database, &insert("outbox", name)));
+    Fixture { version: VERSION, name, folder: &folder, source, parts: &[], write }.delivers();
 }

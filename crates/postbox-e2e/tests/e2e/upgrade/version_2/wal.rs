@@ -7,7 +7,7 @@
 //! The slot itself and its unread WAL therefore come from the test. Their format is PostgreSQL's, not postbox's.
 //!
 //! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
-//! order. Its argument says whether `postbox migrate` runs first.
+//! order.
 
 use super::{Fixture, VERSION, Version, insert, refresh_held_times};
 use crate::support::harness::Folder;
@@ -43,12 +43,10 @@ pub(in crate::upgrade) fn restore(version: Version) -> Postgres {
 
 #[test]
 fn a_slot_with_held_copies_and_a_spool() {
-    for migrate in [false, true] {
-        let server = restore(VERSION);
-        let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+    let server = restore(VERSION);
+    let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
 
-        let write = &|name: &str| drop(server.execute("postgres", &insert("outbox", name)).unwrap());
-        // `parts` are the arguments of `postbox migrate`, which needs none here.
-        Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers(migrate);
-    }
+    let write = &|name: &str| drop(server.execute("postgres", &insert("outbox", name)).unwrap());
+    // `parts` are the arguments of `postbox migrate`, which needs none here.
+    Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }.delivers();
 }

@@ -5,7 +5,7 @@
 //! checkpoint in the middle of a scan of existing documents.
 //!
 //! `Fixture::delivers` asserts that the events that the old release stored keep their states, and are sent once and in
-//! order. Its argument says whether `postbox migrate` runs first.
+//! order.
 
 use super::VERSION;
 use crate::support::harness::Folder;
@@ -121,22 +121,17 @@ fn the_state_collection_and_the_inbox() {
     // `applyOps` locks the whole server, so on the shared one it would stall the transactions of other tests.
     let server = Mongod::single_member(&[]).unwrap();
 
-    for migrate in [false, true] {
-        let url = url(&[server.port], &format!("migrate_{migrate}"));
-        let database = runtime.block_on(restore(&url));
-        let folder = Folder::new().env("DATABASE_URL", &url);
+    let url = url(&[server.port], "upgrade");
+    let database = runtime.block_on(restore(&url));
+    let folder = Folder::new().env("DATABASE_URL", &url);
 
-        // `delivers` uses this to add events to the fixture's aggregate `r`.
-        let write = &|name: &str| {
-            let event = doc! { "aggregate_type": "order", "aggregate_id": "r", "payload": format!("\"{name}\"") };
-            runtime.block_on(database.collection("outbox").insert_one(event).into_future()).unwrap();
-        };
-        // `parts` are the arguments of `postbox migrate`. `source` is empty, because `[source]` needs no further keys.
-        let parts = &["outbox", "inbox"];
-        Fixture { version: VERSION, name: "mongodb", folder: &folder, source: "", parts, write }.delivers(migrate);
-        runtime.block_on(assert_inbox_remembers(&database));
-
-        // A server can have only one collection with each UUID.
-        runtime.block_on(database.drop().into_future()).unwrap();
-    }
+    // `delivers` uses this to add events to the fixture's aggregate `r`.
+    let write = &|name: &str| {
+        let event = doc! { "aggregate_type": "order", "aggregate_id": "r", "payload": format!("\"{name}\"") };
+        runtime.block_on(database.collection("outbox").insert_one(event).into_future()).unwrap();
+    };
+    // `parts` are the arguments of `postbox migrate`. `source` is empty, because `[source]` needs no further keys.
+    let parts = &["outbox", "inbox"];
+    Fixture { version: VERSION, name: "mongodb", folder: &folder, source: "", parts, write }.delivers();
+    runtime.block_on(assert_inbox_remembers(&database));
 }

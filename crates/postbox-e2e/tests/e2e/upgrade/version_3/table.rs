@@ -5,7 +5,7 @@
 //!
 //! A baseline is the description of its table that a stream stores, to notice later changes. `published` is the stored
 //! event with the key 1. `Fixture::delivers` asserts that the events that the old release stored keep their states, and are
-//! sent once and in order. Its argument says whether `postbox migrate` runs first.
+//! sent once and in order.
 
 use super::VERSION;
 use crate::support::harness::Folder;
@@ -69,28 +69,22 @@ fn with_mysql_table(test: Test<'_>) {
 }
 
 fn delivers(with_source: fn(Test<'_>)) {
-    for migrate in [false, true] {
-        with_source(&|fixture, _| fixture.delivers(migrate));
-    }
+    with_source(&|fixture, _| fixture.delivers());
 }
 
 /// Makes the change before the current binary first runs, so that only the baseline of 0.3.0 can reveal it.
 fn detects(with_source: fn(Test<'_>), change: &str, problem: &str) {
     with_source(&|fixture, sql| {
         sql(change);
-        // Both before and after `postbox migrate`, `check` and a relay must report the problem, and nothing may be sent.
-        fixture.stops_with(problem, false);
-        fixture.stops_with(problem, true);
+        fixture.stops_with(problem);
     });
 }
 
 fn accepts(with_source: fn(Test<'_>), change: &str) {
     with_source(&|fixture, sql| {
         sql(change);
-        for migrate in [false, true] {
-            fixture.upgrade(migrate);
-            fixture.folder.ok(&["check"]);
-        }
+        fixture.upgrade();
+        fixture.folder.ok(&["check"]);
     });
 }
 

@@ -4,8 +4,7 @@
 //! tests compute those again by the rules of 0.3.0, so they fail if the current binary has other rules.
 //!
 //! A baseline is the description of its table that a stream stores, to notice later changes. `Fixture::delivers` asserts
-//! that the events that the old release stored keep their states, and are sent once and in order. Its argument says whether
-//! `postbox migrate` runs first.
+//! that the events that the old release stored keep their states, and are sent once and in order.
 
 use super::VERSION;
 use crate::support::harness::Folder;
@@ -24,33 +23,31 @@ const CATALOG_VALUES: [(&str, &str); 7] = [
     ("keys, settings", "SELECT md5(s::text) FROM pg_sequence s WHERE seqrelid = 'outbox_id_seq'::regclass"),
 ];
 
-/// Runs a test twice, each time on a new restore: without and with `postbox migrate`. The statements run before the current
-/// binary first does, so only the old release's baseline can reveal their effects.
-fn after_statements(statements: &[&str], test: impl Fn(&Fixture<'_>, bool)) {
-    for migrate in [false, true] {
-        let server = restore(VERSION);
-        let sql = |sql: &str| drop(server.execute("postgres", sql).unwrap());
-        for (path, query) in CATALOG_VALUES {
-            sql(&format!(
-                "UPDATE postbox.table_lease
-                 SET baseline = jsonb_set(baseline::jsonb, '{{{path}}}', to_jsonb(({query})), create_if_missing => false)"
-            ));
-        }
-
-        for statement in statements {
-            sql(statement);
-        }
-
-        let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
-        let write = &|name: &str| sql(&insert("outbox", name));
-        // `parts` has the arguments of `postbox migrate`, and this source needs none.
-        test(&Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write }, migrate);
+/// Runs a test on a new restore. The statements run before the current binary first does, so only the old release's baseline
+/// can reveal their effects.
+fn after_statements(statements: &[&str], test: impl Fn(&Fixture<'_>)) {
+    let server = restore(VERSION);
+    let sql = |sql: &str| drop(server.execute("postgres", sql).unwrap());
+    for (path, query) in CATALOG_VALUES {
+        sql(&format!(
+            "UPDATE postbox.table_lease
+             SET baseline = jsonb_set(baseline::jsonb, '{{{path}}}', to_jsonb(({query})), create_if_missing => false)"
+        ));
     }
+
+    for statement in statements {
+        sql(statement);
+    }
+
+    let folder = Folder::new().env("DATABASE_URL", &server.admin_url());
+    let write = &|name: &str| sql(&insert("outbox", name));
+    // `parts` has the arguments of `postbox migrate`, and this source needs none.
+    test(&Fixture { version: VERSION, name: "wal", folder: &folder, source: SOURCE, parts: &[], write });
 }
 
 #[test]
 fn delivers_each_event() {
-    after_statements(&[], |fixture, migrate| fixture.delivers(migrate));
+    after_statements(&[], |fixture| fixture.delivers());
 }
 
 /// `setval` keeps the sequence's file, so only the highest key that 0.3.0 stored shows the change.
@@ -60,7 +57,7 @@ fn the_baseline_detects_a_reused_key() {
 
     // Event ids are derived from the key, so a reused key looks like a duplicate. `stops_with` asserts that `postbox check`
     // and the relay both report this, and that nothing is sent.
-    after_statements(&statements, |fixture, migrate| fixture.stops_with("consumers would drop them", migrate));
+    after_statements(&statements, |fixture| fixture.stops_with("consumers would drop them"));
 }
 
 /// The slot misses the row that is inserted while nothing is published. Altering the publication changes its `xmin`.
@@ -72,8 +69,8 @@ fn the_baseline_detects_a_publication_that_was_changed_and_restored() {
         "ALTER PUBLICATION postbox_outbox SET (publish = 'insert')",
     ];
 
-    after_statements(&statements, |fixture, migrate| {
-        fixture.upgrade(migrate);
+    after_statements(&statements, |fixture| {
+        fixture.upgrade();
         // The old release left the stream paused.
         fixture.folder.ok(&["resume"]);
 

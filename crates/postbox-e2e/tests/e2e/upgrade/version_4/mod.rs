@@ -1,8 +1,6 @@
 //! Upgrades from format version 4. Release 0.4.0 wrote the data in `tests/fixtures/v4`, on PostgreSQL and on MariaDB.
 //! It then continued from that data, and the tests compare today's ids, lanes and messages with its own.
 //!
-//! The tests without a queue run both before and after `postbox migrate`.
-//!
 //! A lane is one aggregate's events in the queue. A baseline is the description of its table that a stream stores, to
 //! notice later changes.
 

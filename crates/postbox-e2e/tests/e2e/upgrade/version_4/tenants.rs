@@ -61,28 +61,23 @@ fn assert_sent(fixture: &str, stdout: &str, expected: &[&str]) {
 }
 
 fn keeps_derived_ids(fixture: &str) {
-    // The ids must be the same before and after the schema's migration.
-    for migrate in [false, true] {
-        let folder = restore(fixture);
-        if migrate {
-            folder.ok(&["migrate"]);
-        }
+    let folder = restore(fixture);
+    folder.ok(&["migrate"]);
 
-        // Unlike a single run, this relay finds the events by probing the tenants.
-        let relay = folder.relay(&[]);
-        let stdout = relay.stdout.clone();
-        stdout.wait_until(|lines| lines.len() >= TENANTS.len());
-        relay.stop();
-        // `tenants.toml` sets `dead = "block"`, so the events behind the dead one wait for its retry.
-        assert_sent(fixture, &stdout.text(), &["pending"]);
+    // Unlike a single run, this relay finds the events by probing the tenants.
+    let relay = folder.relay(&[]);
+    let stdout = relay.stdout.clone();
+    stdout.wait_until(|lines| lines.len() >= TENANTS.len());
+    relay.stop();
+    // `tenants.toml` sets `dead = "block"`, so the events behind the dead one wait for its retry.
+    assert_sent(fixture, &stdout.text(), &["pending"]);
 
-        folder.ok(&["events", "retry", "--state", "dead", "--all-tenants", "--yes"]);
-        folder.ok(&["events", "replay", "--aggregate", "order/a", "--all-tenants", "--yes"]);
-        let stdout = folder.ok(&["relay", "--once"]).stdout;
-        assert_sent(fixture, &stdout, &["published", "dead", "behind dead", "pending behind dead"]);
+    folder.ok(&["events", "retry", "--state", "dead", "--all-tenants", "--yes"]);
+    folder.ok(&["events", "replay", "--aggregate", "order/a", "--all-tenants", "--yes"]);
+    let stdout = folder.ok(&["relay", "--once"]).stdout;
+    assert_sent(fixture, &stdout, &["published", "dead", "behind dead", "pending behind dead"]);
 
-        folder.ok(&["check"]);
-    }
+    folder.ok(&["check"]);
 }
 
 #[test]

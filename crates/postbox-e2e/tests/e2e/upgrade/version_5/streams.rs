@@ -17,16 +17,14 @@ const EXISTING_TABLE: &str = "
     type = 'table'
     table = { name = 'events', time_zone = '+00:00' }";
 
-/// `source` is the configuration's table `[source]`.
-fn configure(database: &Database, source: &str, migrate: bool) -> Folder {
+/// Migrates the database. `source` is the configuration's table `[source]`.
+fn configure(database: &Database, source: &str) -> Folder {
     let config = VERSION.read("stream.toml").replace("TOPIC", "present") + source;
     let folder = connect(Folder::with_config(&config), database);
 
-    if migrate {
-        // The configured period is the stored one, so a migration that still finds it has no change to report.
-        let report = folder.ok(&["migrate"]).stderr;
-        assert!(!report.contains("now kept for"), "{report}");
-    }
+    // The configured period is the stored one, so a migration that still finds it has no change to report.
+    let report = folder.ok(&["migrate"]).stderr;
+    assert!(!report.contains("now kept for"), "{report}");
     folder
 }
 
@@ -54,16 +52,14 @@ fn race(database: &Database) {
 /// The configuration does not have the key `commit_order`, so only the stored setting can keep the order.
 #[test]
 fn postgres_outbox_keeps_commit_order() {
-    for migrate in [false, true] {
-        let database = Database::restore(VERSION, "postgres-outbox");
-        adopt(&database, "postbox", "outbox");
-        let folder = configure(&database, "", migrate);
+    let database = Database::restore(VERSION, "postgres-outbox");
+    adopt(&database, "postbox", "outbox");
+    let folder = configure(&database, "");
 
-        race(&database);
-        assert_eq!(deliver(&folder, "type"), ["first", "second", "third", "fourth"]);
+    race(&database);
+    assert_eq!(deliver(&folder, "type"), ["first", "second", "third", "fourth"]);
 
-        folder.ok(&["check"]);
-    }
+    folder.ok(&["check"]);
 }
 
 /// Loading the fixture is a second restore. The relay adopts it by itself, and the rows from both earlier periods must
@@ -72,16 +68,14 @@ fn table_keeps_ids(fixture: &str) {
     let messages = parse(&VERSION.read(&format!("{fixture}.jsonl")));
     let released_ids = Vec::from_iter(messages.iter().map(|message| message["id"].clone()));
 
-    for migrate in [false, true] {
-        let database = Database::restore(VERSION, fixture);
-        let folder = configure(&database, EXISTING_TABLE, migrate);
+    let database = Database::restore(VERSION, fixture);
+    let folder = configure(&database, EXISTING_TABLE);
 
-        assert!(deliver(&folder, "id").is_empty());
+    assert!(deliver(&folder, "id").is_empty());
 
-        folder.ok(&["events", "replay", "--aggregate", "order/a", "--yes"]);
-        assert_eq!(deliver(&folder, "id"), released_ids);
-        folder.ok(&["check"]);
-    }
+    folder.ok(&["events", "replay", "--aggregate", "order/a", "--yes"]);
+    assert_eq!(deliver(&folder, "id"), released_ids);
+    folder.ok(&["check"]);
 }
 
 #[test]

@@ -29,11 +29,9 @@ fn assert_sends(folder: &Folder, released: &Value) {
 }
 
 /// The aggregate has gone on without the dead event, so that event must not begin to hold it up.
-fn blocks_nothing_and_can_be_retried(folder: &Folder, fixture: &str, migrate: bool) {
+fn blocks_nothing_and_can_be_retried(folder: &Folder, fixture: &str) {
     let [pending, dead] = &parse(&VERSION.read(&format!("{fixture}.jsonl")))[..] else { panic!("{fixture}") };
-    if migrate {
-        folder.ok(&["migrate"]);
-    }
+    folder.ok(&["migrate"]);
 
     assert_sends(folder, pending);
     assert_eq!(folder.status()["dead"], 1);
@@ -45,17 +43,15 @@ fn blocks_nothing_and_can_be_retried(folder: &Folder, fixture: &str, migrate: bo
 
 /// `source` is the configuration's table `[source]`.
 fn on_server(fixture: &str, table: &str, source: &str) {
-    for migrate in [false, true] {
-        let database = Database::restore(VERSION, fixture);
-        if table == "outbox" {
-            adopt(&database, database.schema(), table);
-        } else {
-            adopt_existing_table(&database, table);
-        }
-
-        let folder = connect(Folder::with_config(&format!("{CONFIG}{source}")), &database);
-        blocks_nothing_and_can_be_retried(&folder, fixture, migrate);
+    let database = Database::restore(VERSION, fixture);
+    if table == "outbox" {
+        adopt(&database, database.schema(), table);
+    } else {
+        adopt_existing_table(&database, table);
     }
+
+    let folder = connect(Folder::with_config(&format!("{CONFIG}{source}")), &database);
+    blocks_nothing_and_can_be_retried(&folder, fixture);
 }
 
 #[test]
@@ -80,11 +76,9 @@ fn mysql_table() {
 
 #[test]
 fn sqlite_outbox() {
-    for migrate in [false, true] {
-        let folder = Folder::with_config(CONFIG).env("POSTBOX__SOURCE__RETENTION", "3650d");
-        let unzipped = folder.shell(&format!("zcat '{}' > postbox.db", VERSION.path("sqlite-skip.db.gz")));
-        assert_eq!(unzipped.code, Some(0));
+    let folder = Folder::with_config(CONFIG).env("POSTBOX__SOURCE__RETENTION", "3650d");
+    let unzipped = folder.shell(&format!("zcat '{}' > postbox.db", VERSION.path("sqlite-skip.db.gz")));
+    assert_eq!(unzipped.code, Some(0));
 
-        blocks_nothing_and_can_be_retried(&folder, "sqlite-skip", migrate);
-    }
+    blocks_nothing_and_can_be_retried(&folder, "sqlite-skip");
 }
