@@ -79,7 +79,7 @@ def connect_mysql(database: str | None = None) -> pymysql.Connection:
 class Database:
     """A new database with the table `effect`, and postbox's parts under a name that needs quoting."""
 
-    def __init__(self, kind, folder, *, queue_version=None, template=None):
+    def __init__(self, kind, folder, *, template=None):
         self.kind = kind
         self.folder = folder
         self.name = unique()
@@ -89,28 +89,14 @@ class Database:
         self.connect()
         self.configure("")
         if not template:
-            self.migrate(queue_version)
+            self.migrate()
 
-    def migrate(self, queue_version: int | None) -> None:
+    def migrate(self) -> None:
         key = {"postgres": "bigserial", "mysql": "bigint AUTO_INCREMENT", "sqlite": "integer"}[self.kind]
         self.sql(f"CREATE TABLE effect (id {key} PRIMARY KEY, event_id text, detail text)")
 
         parts = {"postgres": ["requests", "audit", "queue"], "mysql": ["queue"], "sqlite": []}[self.kind]
-        postbox(self.folder, "migrate", "outbox", "inbox", *([] if queue_version else parts))
-        for version in range(queue_version or 0):
-            self.install(f"queue/{version + 1:04}.sql")
-
-    def install(self, migration):
-        """Runs one of the crate's migrations, without recording it."""
-        text = (CLIENTS.parent / "crates/postbox/schema/migrations" / self.kind / migration).read_text()
-        text = text.replace("{schema}", self.prefix().removesuffix("."))
-        if self.kind == "postgres":
-            self.connection.execute(text)
-            return
-
-        server = urlparse(self.url)
-        client = ["mariadb", "--no-defaults", f"-h{server.hostname}", f"-P{server.port}", f"-u{server.username}"]
-        subprocess.run(client, input=text, text=True, check=True)
+        postbox(self.folder, "migrate", "outbox", "inbox", *parts)
 
     def create(self, template: str | None) -> str:
         """Returns the new database's URL."""

@@ -147,10 +147,13 @@ def test_each_warning_of_the_database_is_logged_once(queue: Queue) -> None:
 
 
 def test_a_worker_waits_for_the_queues_migration_and_says_so(adapter, tmp_path, start):
-    version_of_release_0_6 = {"postgres": 9, "mysql": 7}[adapter["database"]]
-    queue = Queue(Database(adapter["database"], tmp_path, queue_version=version_of_release_0_6), start)
+    queue = Queue(Database(adapter["database"], tmp_path), start)
     queue.register()
     queue.add("waiting", f"sql {write('waiting', 'a')}")
+
+    # A worker recognizes an older queue by the lack of this routine.
+    routine = {"postgres": "FUNCTION", "mysql": "PROCEDURE"}[queue.db.kind]
+    queue.db.sql(f"DROP {routine} postbox.join_queue")
 
     stopped = queue.worker()
     stopped.logs("postbox migrate")
@@ -161,7 +164,7 @@ def test_a_worker_waits_for_the_queues_migration_and_says_so(adapter, tmp_path, 
     queue.worker().logs("postbox migrate")
     assert queue.db.effects() == []
 
-    postbox(queue.db.folder, "migrate", "queue")
+    postbox(queue.db.folder, "repair", "--yes")
     assert (queue.settled(), queue.db.effects()) == ({}, ["a"])
 
 
