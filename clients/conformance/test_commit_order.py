@@ -83,7 +83,6 @@ def test_a_writer_with_only_the_insert_privilege_is_told_its_grant(db, start):
     writer = start(url=re.sub(r"//\w+@", f"//{user}@", db.url))
 
     message = writer.ask("transaction", steps=[publish()])["message"]
-    assert '"Upgrading from 0.6.0"' in message
     assert db.outbox() == []
 
     [grant] = re.findall("GRANT .* TO", message)

@@ -9,11 +9,10 @@ from queues import Queue, write
 
 pytestmark = pytest.mark.mysql
 
-UPGRADE_STEP = '"Upgrading from 0.6.0"'
 GRANT = "GRANT EXECUTE ON PROCEDURE postbox.check_owner to"
 HINT = (
     f"hint: run postbox setup and {GRANT} this user, or run postbox repair if its definer was dropped, "
-    f'or set the schema to "postbox" to skip this check; see {UPGRADE_STEP} in the changelog'
+    'or set the schema to "postbox" to skip this check'
 )
 NEXT_SEQ = {"do": "next_seq", "aggregate_type": "order", "aggregate_id": "1"}
 
@@ -102,7 +101,6 @@ def test_only_the_owner_publishes_by_default(production, start):
     for step in [publish(), publish(), NEXT_SEQ]:
         message = writer.ask("transaction", steps=[step])["message"]
         assert f"belongs to database {production.name}" in message
-        assert UPGRADE_STEP in message
     assert production.outbox() == []
 
     start(schema="").run(publish(event_type="owner"))

@@ -45,8 +45,6 @@ type Config struct {
 
 // Client runs postbox's statements in transactions of the type Tx. It is safe for concurrent use.
 type Client[Tx any] struct {
-	removedFromClient
-
 	driver  Driver[Tx]
 	dialect dialect
 	config  Config

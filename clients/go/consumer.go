@@ -61,8 +61,6 @@ type ConsumerConfig struct {
 //
 // Each call of Run is a worker. You can run any number of workers, in any number of processes.
 type Consumer[Tx any] struct {
-	removedFromConsumer
-
 	client     *Client[Tx]
 	consumer   string
 	config     ConsumerConfig

@@ -217,7 +217,6 @@ func (d *dispatcher[Tx]) newRequest(wanted int, now time.Time) request {
 	req := d.held.describe(checksLeases, now)
 	req.wanted = wanted
 	req.UntilEmpty = d.mode == untilEmpty
-	req.Strict = true // the database then refuses a handler's own commit
 	return req
 }
 

@@ -6,7 +6,6 @@ import (
 	"slices"
 	"strings"
 
-	"postbox/internal/adapter"
 	"postbox/internal/inspect"
 )
 
@@ -80,8 +79,6 @@ func newError(kind error, hint, format string, args ...any) error {
 const sequenceHint = "roll back, reload the aggregate and retry"
 
 const consumerHint = "run the consumer again, which declares it"
-
-const upgradePointer = adapter.UpgradePointer
 
 // explainCode types an error that has one of postbox's own SQLSTATEs.
 func explainCode(err error, state string) error {

@@ -66,7 +66,7 @@ func PayloadOf[E Typed](message *Message) (E, error) {
 	}
 
 	if path := missingField(reflect.TypeFor[E](), message.Payload); path != "" {
-		const hint = "if the field is optional, make it a pointer or tag it with omitempty; " + upgradePointer
+		const hint = "if the field is optional, make it a pointer or tag it with omitempty"
 		return value, newError(ErrBadMessage, hint, "the payload lacks the field %q of %T", path, value)
 	}
 	return value, nil

@@ -11,13 +11,13 @@ import (
 
 var (
 	errNextTwice = errors.New("postbox: a middleware called next twice; " +
-		"hint: return the error of the first call, and the consumer retries the event; " + upgradePointer)
+		"hint: return the error of the first call, and the consumer retries the event")
 	errNextUnfinished = errors.New("postbox: a middleware returned before its handler; " +
-		"hint: wait for next, and return its error; " + upgradePointer)
+		"hint: wait for next, and return its error")
 	errNextPanicked = errors.New("postbox: the handler panicked, but a middleware returned nil; " +
-		"hint: return an error after recover; " + upgradePointer)
+		"hint: return an error after recover")
 	errNextContext = errors.New("postbox: a middleware called next with a context that is not derived from its own; " +
-		"hint: pass ctx, or context.WithoutCancel(ctx); " + upgradePointer)
+		"hint: pass ctx, or context.WithoutCancel(ctx)")
 )
 
 // guarded returns the middleware around next. The middleware may skip next or replace its error, but cannot make a

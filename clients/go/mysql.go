@@ -26,7 +26,7 @@ const (
 
 const ownerCheckHint = "run postbox setup and GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, " +
 	"or run postbox repair if its definer was dropped, " +
-	`or set the schema to "postbox" to skip this check; ` + upgradePointer
+	`or set the schema to "postbox" to skip this check`
 
 type mysql struct {
 	database string // quoted
@@ -150,7 +150,7 @@ func (m mysql) explainDeniedLock(err error) error {
 	}
 
 	state, _ := inspect.ServerCode(err)
-	hint := "GRANT SELECT, INSERT, UPDATE ON " + m.database + ".outbox_sequence TO this user, and " + upgradePointer
+	hint := "GRANT SELECT, INSERT, UPDATE ON " + m.database + ".outbox_sequence TO this user"
 	return &Error{Kind: ErrNotInstalled, SQLState: state, Hint: hint, Err: err}
 }
 

@@ -106,7 +106,7 @@ func TestANullElementNeedsATypeThatCanBeNull(t *testing.T) {
 }
 
 func TestTheHintMakesANestedFieldOptional(t *testing.T) {
-	const hint = `make it a pointer or tag it with omitempty; see "Upgrading from 0.6.0" in the changelog`
+	const hint = `make it a pointer or tag it with omitempty`
 	Equal(t, strings.HasSuffix(fmt.Sprint(decodeValue[Item]("{}")), hint), true)
 
 	type optional struct {

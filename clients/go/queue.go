@@ -38,7 +38,6 @@ type request struct {
 	WithTransaction    []string `json:"with_transaction,omitempty"`
 	WithoutTransaction []string `json:"without_transaction,omitempty"`
 	UntilEmpty         bool     `json:"until_empty,omitempty"`
-	Strict             bool     `json:"strict"`
 
 	// ages is the argument held.
 	ages   map[string]any

@@ -24,10 +24,9 @@ var (
 	errBodyTooLarge = errors.New("the request body exceeds 2 MiB")
 	errBodyConsumed = errors.New("earlier middleware has consumed the request body" + bodyHint)
 
-	errBodyShort = errors.New("the request is refused, because its body is shorter than its Content-Length" +
-		bodyHint + ", and " + upgradePointer)
+	errBodyShort   = errors.New("the request is refused, because its body is shorter than its Content-Length" + bodyHint)
 	errBodyUnknown = errors.New("the request is refused, because its body of unknown length is empty, " +
-		"and may have been consumed" + bodyHint + ", or have the client send Content-Length, and " + upgradePointer)
+		"and may have been consumed" + bodyHint + ", or have the client send Content-Length")
 )
 
 // readRequest returns what is left of the body, and a hash that covers all of its content.

@@ -17,7 +17,7 @@ const poolKey = "postbox.pool"
 
 var errNoTracer = errors.New("postbox: the pgx pool lacks postbox's tracer, so the consumer cannot notice a " +
 	"handler's write beside its transaction; hint: create the pool with postboxpgx.NewPool or NewPoolWithConfig, or " +
-	"add postboxpgx.Tracer() to config.ConnConfig.Tracer; " + adapter.UpgradePointer)
+	"add postboxpgx.Tracer() to config.ConnConfig.Tracer")
 
 // Tracer notices a handler that writes through the consumer's pool, if the statement has the handler's context. The
 // consumer refuses that write. A consumer that has a handler with a transaction does not start without the tracer.

@@ -74,8 +74,3 @@ def handlers(engine: Engine, async_engine: AsyncEngine) -> None:
     Consumer(postbox.sqlalchemy.database(engine), "billing").on(Placed)(bill)  # type: ignore[arg-type]
     Consumer(postbox.sqlalchemy.async_database(async_engine), "billing")  # type: ignore[arg-type]
     AsyncConsumer(postbox.sqlalchemy.async_database(async_sessionmaker(async_engine)), "mail").on(Placed)(bill_async)
-
-
-def removed(engine: Engine) -> None:
-    postbox.Worker(postbox.sqlalchemy.database(engine), "billing")  # type: ignore[attr-defined]
-    Consumer(postbox.sqlalchemy.database(engine), "billing", strict=True)  # type: ignore[call-arg]

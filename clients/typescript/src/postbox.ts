@@ -2,7 +2,7 @@
 
 import type { Id, OutgoingEvent } from "./core/event.js";
 import { idText, toEventId } from "./core/ids.js";
-import { refuseRemovedOptions, type STRICT_REMOVED, WORKER_REMOVED } from "./core/removed.js";
+import { refuseUnknownOptions } from "./core/options.js";
 import { type Row, toRow } from "./core/row.js";
 import { toJson } from "./core/validate.js";
 import { type Adapter, PostgresStore } from "./sql/postgres.js";
@@ -17,8 +17,6 @@ export interface PostboxOptions {
    * MySQL, the default refuses an outbox that belongs to another database than the pool's.
    */
   schema?: string | undefined;
-  /** Removed. Setting it is an error that names the upgrade step. */
-  strict?: typeof STRICT_REMOVED | undefined;
 }
 
 /**
@@ -105,12 +103,6 @@ export class Postbox<Tx> {
   consumer(name: string, options: ConsumerOptions = {}): Consumer<Tx> {
     return new Consumer(this.#store, name, options);
   }
-
-  /** Removed. Calling it is an error that names the upgrade step. Use {@link consumer}. */
-  worker(name: typeof WORKER_REMOVED, options?: unknown): never;
-  worker(): never {
-    throw new TypeError(WORKER_REMOVED);
-  }
 }
 
 /** postbox on PostgreSQL, which also has the audit trail, the middleware and the helper `published`. */
@@ -119,8 +111,8 @@ export class PostgresPostbox<Tx> extends Postbox<Tx> {
   readonly store: PostgresStore<Tx>;
 
   /** @internal */
-  constructor(adapter: Adapter<Tx>, options: PostboxOptions) {
-    refuseRemovedOptions(options);
+  constructor(adapter: Adapter<Tx>, options: PostboxOptions, adapterOptions: readonly string[] = []) {
+    refuseUnknownOptions(options, ["schema", ...adapterOptions]);
 
     const store = new PostgresStore(adapter, options.schema);
     super(store);

@@ -31,7 +31,7 @@ function isRefusal(problem: RegExp, call: string): (error: unknown) => boolean {
   return (error) => {
     assert.ok(error instanceof TypeError);
     assert.match(error.message, problem);
-    assert.ok(error.message.endsWith(`${call}, and see "Upgrading from 0.6.0" in the changelog`), error.message);
+    assert.ok(error.message.endsWith(call), error.message);
     return true;
   };
 }

@@ -206,7 +206,7 @@ test("a body that a serverless adapter has parsed is refused, unless its bytes a
 
   for (const post of [await listen(t, inExpress), await listen(t, inFastify)]) {
     await rolledBack(post, "/dropped", 500);
-    assert.match(await (await post("/dropped", randomUUID())).text(), /rawBody.*Upgrading from 0\.6\.0/);
+    assert.match(await (await post("/dropped", randomUUID())).text(), /hint: keep them.*rawBody/);
 
     const key = randomUUID();
     assert.equal((await post("/kept", key)).status, 201);

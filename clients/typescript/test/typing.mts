@@ -38,17 +38,10 @@ export async function events(pool: Pool, message: Message): Promise<void> {
   consumer.on(OrderPlaced, (tx) => void tx.query("SELECT"));
 }
 
-export function workers(pool: Pool): void {
-  const postbox = pg.createPostbox(pool);
-  // @ts-expect-error Only Consumer remains.
-  postbox.worker("billing");
-}
-
 export function consumers(pool: Pool): Consumer<ClientBase> {
-  // @ts-expect-error postbox always refuses unsafe code.
-  const postbox = pg.createPostbox(pool, { strict: true });
-  // @ts-expect-error A consumer always declares itself.
-  postbox.consumer("billing", { declare: false });
+  const postbox = pg.createPostbox(pool);
+  // @ts-expect-error There is no such option.
+  postbox.consumer("billing", { timeout: 5 });
   return postbox.consumer("billing").on(OrderPlaced, (tx, { data }) => tx.query("SELECT $1", [data.note]));
 }
 

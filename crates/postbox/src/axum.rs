@@ -2,7 +2,6 @@
 //! response. Follows IETF draft-ietf-httpapi-idempotency-key-header. See [`Receipts`] for an example.
 
 mod caller;
-mod removed;
 mod scope;
 mod stored;
 

@@ -23,7 +23,7 @@ import (
 
 const ownerCheckHint = `hint: run postbox setup and GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, ` +
 	`or run postbox repair if its definer was dropped, ` +
-	`or set the schema to "postbox" to skip this check; see "Upgrading from 0.6.0" in the changelog`
+	`or set the schema to "postbox" to skip this check`
 
 // defaultSchema is an installation in the database postbox, with a user who may call every routine but check_owner.
 type defaultSchema struct {

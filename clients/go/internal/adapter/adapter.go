@@ -84,9 +84,6 @@ type Guarded interface {
 	CheckGuard() error
 }
 
-// UpgradePointer ends the message of a refusal that needs an upgrade step.
-const UpgradePointer = `see "Upgrading from 0.6.0" in the changelog`
-
 // ErrNotDirect means that a connection leads to a pooler or another proxy, which may share its server session.
 var ErrNotDirect = errors.New("the connection is not direct")
 

@@ -123,7 +123,6 @@ func TestABodyThatMayBeIncompleteIsRefused(t *testing.T) {
 	s.Handler = shorten(s.Handler)
 	Equal(t, fmt.Sprint(empty.Code, s.send(t.Context(), "encrypted").Code), "411 500")
 	Equal(t, strings.Count(log.String(), "hint:"), 2)
-	Equal(t, strings.Count(log.String(), "Upgrading from 0.6.0"), 2)
 }
 
 func TestAShortenedBodyIsServedWithItsNewLength(t *testing.T) {

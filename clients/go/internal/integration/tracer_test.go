@@ -51,7 +51,6 @@ func TestAPoolWithoutTheTracerIsRefused(t *testing.T) {
 			refusal := fmt.Sprint(consumer.RunUntilEmpty(t.Context()))
 			Contains(t, refusal, "hint: create the pool with postboxpgx.NewPool")
 			Contains(t, refusal, "postboxpgx.Tracer()")
-			Contains(t, refusal, `see "Upgrading from 0.6.0" in the changelog`)
 
 			relay := Must(pb.NewTestRelay(t.Context(), nil, consumer))
 			Equal(t, fmt.Sprint(ErrorOf(relay.Drain(t.Context()))), refusal)

@@ -31,24 +31,6 @@ func TestMisuseDoesNotCompile(t *testing.T) {
 	}
 }
 
-func TestARemovedNameDoesNotCompileAndShowsItsUpgradeStep(t *testing.T) {
-	const path = "testdata/removed/removed.go"
-	output, _ := exec.Command("go", "build", "-gcflags=-e", "./"+path).CombinedOutput()
-
-	for i, line := range strings.Split(string(Must(os.ReadFile(path))), "\n") {
-		_, rest, isRefused := strings.Cut(string(output), fmt.Sprintf("removed.go:%d:", i+1))
-		_, step, isMarked := strings.Cut(line, "// hint: ")
-		Equal(t, isRefused, isMarked)
-
-		if isMarked {
-			message, _, _ := strings.Cut(rest, "\n")
-			Contains(t, message, "was removed in postbox 0.7.0")
-			Contains(t, message, "hint: "+step)
-			Contains(t, message, "Upgrading from 0.6.0")
-		}
-	}
-}
-
 func TestAnEndedTransactionIsRefused(t *testing.T) {
 	pool, pb := Connect(t, nil)
 	ctx, event := t.Context(), Marked()

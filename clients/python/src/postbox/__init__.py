@@ -5,9 +5,6 @@ The modules `psycopg`, `asyncpg`, `sqlalchemy`, `django` and `pymysql` connect c
 the inbox for MongoDB, and `opentelemetry` the spans and metrics of handlers.
 """
 
-from typing import TYPE_CHECKING
-
-from postbox import _removed
 from postbox._beside import outside_transaction
 from postbox._context import cancellation, correlate, correlation_id
 from postbox._database import AsyncDatabase, Database
@@ -71,6 +68,3 @@ __all__ = [
     "setup_sql",
     "verify",
 ]
-
-if not TYPE_CHECKING:  # a type checker would otherwise accept every name
-    __getattr__ = _removed.refuse_attribute

@@ -6,7 +6,6 @@ from typing import Any
 from postbox._arguments import Arguments, with_defaults
 from postbox._errors import InvalidEvent, NotInstalled, SequenceConflict
 from postbox._executor import Executor
-from postbox._removed import SEE_UPGRADING
 from postbox._repeats import is_repeating
 from postbox._sqlstate import lacks_procedure, lacks_table_privilege, procedure_denial, sqlstate
 
@@ -25,7 +24,7 @@ _PEEK = f"SELECT greatest(drawn, coalesce(published, 0)) + 1 FROM @outbox_sequen
 _OWNER_HINT = (
     "run postbox setup and GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, "
     "or run postbox repair if its definer was dropped, "
-    f'or set the schema to "postbox" to skip this check; {SEE_UPGRADING}'
+    'or set the schema to "postbox" to skip this check'
 )
 
 
@@ -86,7 +85,7 @@ async def _lock(db: Executor, schema: str, statement: str, key: bytes) -> None:
             raise
 
         grant = f"GRANT SELECT, INSERT, UPDATE ON `{schema.replace('`', '``')}`.outbox_sequence TO this user"
-        message = f"the user may not lock the aggregate; hint: {grant}, and {SEE_UPGRADING}"
+        message = f"the user may not lock the aggregate; hint: {grant}"
         raise NotInstalled(message, sqlstate(error)) from error
 
 

@@ -14,7 +14,6 @@ from postbox._database import AsyncDatabase, Database
 from postbox._errors import NotInTransaction, PostboxError
 from postbox._exchange import EXCHANGE_KEY, App, Exchange, Message, Receive, Send, watched
 from postbox._executor import run_blocking
-from postbox._removed import refusing_options
 from postbox._requests import BODY_BYTES_MAX, Receipt, Response
 
 __all__ = ["IdempotencyMiddleware", "transaction"]
@@ -49,7 +48,6 @@ class IdempotencyMiddleware:
     It needs PostgreSQL and `postbox migrate requests`.
     """
 
-    @refusing_options("strict")
     def __init__(
         self,
         app: App,

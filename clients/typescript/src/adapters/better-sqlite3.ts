@@ -4,7 +4,7 @@ import type { Database, Statement } from "better-sqlite3";
 import { InvalidIdError, SequenceConflictError } from "../core/errors.js";
 import type { Id, OutgoingEvent } from "../core/event.js";
 import { idText, toEventId, uuid7 } from "../core/ids.js";
-import { refuseRemovedOptions } from "../core/removed.js";
+import { refuseUnknownOptions } from "../core/options.js";
 import { checkSize, contentTypeOf, PAYLOAD_BYTES_MAX, type Row, toRow } from "../core/row.js";
 import type { PostboxOptions } from "../postbox.js";
 import { describe, notInstalled, notInTransaction } from "../sql/failure.js";
@@ -161,6 +161,6 @@ export function createPostbox(
   db: Database,
   options: PostboxOptions & { payloadBytesMax?: number | undefined } = {},
 ): SqlitePostbox {
-  refuseRemovedOptions(options);
+  refuseUnknownOptions(options, ["schema", "payloadBytesMax"]);
   return new SqlitePostbox(db, options.schema ?? "postbox", options.payloadBytesMax ?? PAYLOAD_BYTES_MAX);
 }

@@ -4,7 +4,6 @@ import { EventEmitter } from "node:events";
 import type { Knex } from "knex";
 import { PostboxError } from "../core/errors.js";
 import { privateMember } from "../core/private-members.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { type PostboxOptions, PostgresPostbox } from "../postbox.js";
 import { intercept, type Lifetime, type Method } from "../session/lifetime.js";
 import type { Loan } from "../session/loan.js";
@@ -75,7 +74,7 @@ function guardIsolation(tx: Knex.Transaction, lifetime: Lifetime): void {
 /** The nested transaction is already starting when this method is called, so it is too late to check the level. */
 function refuseLateLevel(nested: object, lifetime: Lifetime): object {
   intercept(nested, "setIsolationLevel", (proceed, args) => {
-    const hint = `pass the option \`isolationLevel\`, and ${UPGRADE_POINTER}`;
+    const hint = "pass the option `isolationLevel`";
     lifetime.fail(new PostboxError(`setIsolationLevel has no effect on a nested transaction; hint: ${hint}`));
     return proceed(...args);
   });

@@ -76,6 +76,7 @@ export function createPostbox<Tx extends Transaction>(
       missingPoolHint: options.pool ? undefined : POOL_HINT,
     },
     options,
+    ["pool"],
   );
 }
 

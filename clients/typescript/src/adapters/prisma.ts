@@ -76,6 +76,7 @@ export function createPostbox<Prisma extends Queryable & { $connect: unknown; $t
       missingPoolHint: options.pool ? undefined : POOL_HINT,
     },
     options,
+    ["pool"],
   );
 }
 

@@ -75,6 +75,7 @@ export function createPostbox<Tx extends Transaction>(
       pool: () => options.pool,
     },
     options,
+    ["pool"],
   );
 }
 

@@ -2,7 +2,6 @@
 
 import type { IncomingMessage } from "node:http";
 import { finished, type Readable } from "node:stream";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { BODY_BYTES_MAX } from "./capture.js";
 
 export function declaresBody(message: IncomingMessage): boolean {
@@ -13,7 +12,7 @@ export function declaresBody(message: IncomingMessage): boolean {
 export function bytesDropped(): Error {
   return new TypeError(
     "the request's bytes were dropped before the route, and its hash needs them; " +
-      `hint: keep them as a Buffer in the Node.js request's \`rawBody\`, and ${UPGRADE_POINTER}`,
+      "hint: keep them as a Buffer in the Node.js request's `rawBody`",
   );
 }
 

@@ -101,7 +101,6 @@ export class Queue<Tx> {
       with_transaction: report.withTransaction,
       without_transaction: report.withoutTransaction,
       until_empty: report.untilEmpty,
-      strict: true,
     });
     const statement = sql`
       CALL ${schema}.dispatch_leases(${text(consumer)}, ${text(this.#worker)}, ${text(name)},

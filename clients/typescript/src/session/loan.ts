@@ -3,7 +3,6 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { PostboxError } from "../core/errors.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { destroy, ignore, type PgPool, trackStatus } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
 import { intercept, Lifetime } from "./lifetime.js";
@@ -105,9 +104,7 @@ export class Loan {
   requireClient(orm: string, hint: string): void {
     if (this.#client) return;
 
-    throw new TypeError(
-      `${orm}'s transaction took no client from postbox's pool; hint: ${hint}, and ${UPGRADE_POINTER}`,
-    );
+    throw new TypeError(`${orm}'s transaction took no client from postbox's pool; hint: ${hint}`);
   }
 
   /** States that the ORM has begun its transaction, so a client that is guarded in place stays until `end`. */

@@ -3,7 +3,6 @@
 
 import type { Connection } from "mysql2/promise";
 import { PostboxError } from "../core/errors.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { execute } from "../sql/mysql-wire.js";
 import { sql } from "../sql/statement.js";
 import type { Lifetime } from "./lifetime.js";
@@ -29,6 +28,6 @@ export async function checkLevel(connection: Connection, level: string, lifetime
 
   const message =
     `a statement asks for the isolation level ${level}, but its transaction has ${actual}; ` +
-    `hint: set the level for each new connection of the pool, and ${UPGRADE_POINTER}`;
+    "hint: set the level for each new connection of the pool";
   throw lifetime.fail(new PostboxError(message, { code: "25001" }));
 }

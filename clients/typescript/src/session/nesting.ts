@@ -4,7 +4,6 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { PostboxError } from "../core/errors.js";
 import { placeInCode } from "../core/place.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import type { Adapter } from "../sql/postgres.js";
 import { sql } from "../sql/statement.js";
 import { type Lifetime, type Method, overlay } from "./lifetime.js";
@@ -88,6 +87,6 @@ export async function checkIsolation<Tx>(
 
   const message =
     `a nested transaction in ${place} asks for the isolation level ${level}, but its transaction has ${actual}; ` +
-    `hint: set default_transaction_isolation for the pool, and ${UPGRADE_POINTER}`;
+    "hint: set default_transaction_isolation for the pool";
   throw lifetime.fail(new PostboxError(message, { code: "25001" }));
 }

@@ -5,7 +5,6 @@ import type { Connection, Pool, ResultSetHeader } from "mysql2/promise";
 import { InvalidEventError, NotInstalledError, SequenceConflictError } from "../core/errors.js";
 import { uuid7 } from "../core/ids.js";
 import { privateMember } from "../core/private-members.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { checkSize, contentTypeOf, type Row } from "../core/row.js";
 import { mysqlProtocol } from "../queue/mysql.js";
 import { type LeasedRow, type Protocol, toMessage } from "../queue/protocol.js";
@@ -97,7 +96,7 @@ export class MysqlStore implements Store<Connection> {
       if (!ACCESS_DENIED.has(errno(cause))) throw cause;
 
       const grant = `GRANT SELECT, INSERT, UPDATE ON ${this.#schema.render(() => "")}.outbox_sequence TO this user`;
-      const message = `${describe(cause)}; hint: ${grant}, and ${UPGRADE_POINTER}`;
+      const message = `${describe(cause)}; hint: ${grant}`;
       throw new NotInstalledError(message, { code: sqlstate(cause), cause });
     }
   }

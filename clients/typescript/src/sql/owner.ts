@@ -1,7 +1,6 @@
 // Judges a failed call of `check_owner`, which keeps two installations on one MySQL server out of each other's events.
 
 import { NotInstalledError } from "../core/errors.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import { describe, errno, sqlstate } from "./failure.js";
 
 const PROCEDURE_MISSING = 1305;
@@ -10,7 +9,7 @@ const PROCEDURE_DENIED = new Set<unknown>([1370, 1449, 1045]);
 const HINT =
   "run postbox setup and GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, " +
   "or run postbox repair if its definer was dropped, " +
-  `or set the schema to "postbox" to skip this check; ${UPGRADE_POINTER}`;
+  'or set the schema to "postbox" to skip this check';
 
 /** The check could not run, so the schema may belong to another installation. */
 export class OwnerUnknownError extends NotInstalledError {}

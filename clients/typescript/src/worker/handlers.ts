@@ -2,7 +2,6 @@
 
 import { continueContext } from "../core/context.js";
 import { placeInCode } from "../core/place.js";
-import { UPGRADE_POINTER } from "../core/removed.js";
 import type { Protocol } from "../queue/protocol.js";
 import { guardWrites } from "../session/beside.js";
 import type { Lifetime } from "../session/lifetime.js";
@@ -72,7 +71,7 @@ export class Handlers<Tx> {
 
     throw new TypeError(
       "createPostbox got no option `pool`, so the consumer cannot notice a write beside a handler's transaction, " +
-        `which a retry would repeat; hint: ${hint}, and ${UPGRADE_POINTER}`,
+        `which a retry would repeat; hint: ${hint}`,
     );
   }
 

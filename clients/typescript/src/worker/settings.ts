@@ -2,7 +2,7 @@
 
 import { hostname } from "node:os";
 import { STATEMENT_TIMEOUT_MS, TIMER_MS_MAX } from "../core/deadline.js";
-import { type DECLARE_REMOVED, refuseRemovedOptions } from "../core/removed.js";
+import { refuseUnknownOptions } from "../core/options.js";
 import type { RetryPolicy } from "../queue/declaration.js";
 import { describe } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
@@ -72,12 +72,29 @@ export interface ConsumerOptions {
   onError?: ((error: unknown, event?: QueuedEvent) => void) | undefined;
   /** Gets each warning, such as that about a slow handler. The default writes a line to `console.warn`. */
   onWarning?: ((message: string, event?: QueuedEvent) => void) | undefined;
-  /** Removed. Setting it is an error that names the upgrade step. */
-  declare?: typeof DECLARE_REMOVED | undefined;
 }
 
+/** The compiler checks that no option is missing here. */
+const OPTION_NAMES = Object.keys({
+  retry: true,
+  rate: true,
+  order: true,
+  concurrency: true,
+  batch: true,
+  pollIntervalMs: true,
+  listen: true,
+  ownSession: true,
+  name: true,
+  timeoutMs: true,
+  warnAfterMs: true,
+  statementTimeoutMs: true,
+  shutdownTimeoutMs: true,
+  onError: true,
+  onWarning: true,
+} satisfies Record<keyof ConsumerOptions, true>);
+
 export type Settings = {
-  [Name in Exclude<keyof ConsumerOptions, "declare" | "rate" | "order">]: NonNullable<ConsumerOptions[Name]>;
+  [Name in Exclude<keyof ConsumerOptions, "rate" | "order">]: NonNullable<ConsumerOptions[Name]>;
 } & {
   consumer: string;
   rate: string | undefined;
@@ -89,7 +106,7 @@ export type Settings = {
 };
 
 export function toSettings(consumer: string, options: ConsumerOptions): Settings {
-  refuseRemovedOptions(options);
+  refuseUnknownOptions(options, OPTION_NAMES);
 
   const prefix = `postbox: consumer ${consumer}:`;
 

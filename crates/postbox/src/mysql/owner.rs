@@ -9,8 +9,7 @@ const NO_PROCEDURE: u16 = 1305;
 const CANNOT_RUN: [u16; 3] = [1370, 1449, 1045];
 
 const HINT: &str = "run postbox setup and GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, or run postbox repair \
-    if its definer was dropped, or set the schema to \"postbox\" to skip this check; see \"Upgrading from 0.6.0\" in the \
-    changelog";
+    if its definer was dropped, or set the schema to \"postbox\" to skip this check";
 
 /// `consumer` is an SQL literal, which is `NULL` for a writer.
 pub(crate) fn check_sql(consumer: &str) -> String {

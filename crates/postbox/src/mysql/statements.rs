@@ -42,7 +42,7 @@ impl Outbox {
     pub fn grant_hint(&self) -> String {
         format!(
             "run `postbox migrate`, GRANT INSERT ON {0}.outbox and GRANT SELECT, INSERT, UPDATE ON {0}.outbox_sequence \
-             TO this user, and see \"Upgrading from 0.6.0\" in the changelog",
+             TO this user",
             self.database
         )
     }

@@ -232,7 +232,7 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
     fn request(&mut self, max: usize, until_empty: bool, now: Instant) -> Request {
         let held = self.run.held();
-        let mut report = Report { done: held.done.clone(), until_empty, strict: true, ..Report::default() };
+        let mut report = Report { done: held.done.clone(), until_empty, ..Report::default() };
 
         // Once per heartbeat, ask whether the worker still has the leases of its slow handlers, which are the watched ones.
         if now - self.checked_at >= HEARTBEAT {

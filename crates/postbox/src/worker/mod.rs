@@ -26,7 +26,6 @@ mod permits;
 mod postgres;
 mod protocol;
 mod queue;
-mod removed;
 mod run;
 mod settings;
 mod signals;
@@ -41,8 +40,6 @@ pub use declaration::Order;
 pub use event::{HandlerError, QueuedEvent};
 pub use middleware::{Middleware, Telemetry};
 pub use protocol::QueueDatabase;
-#[doc(hidden)]
-pub use removed::Worker;
 pub use test_relay::TestRelay;
 
 use std::time::Duration;

@@ -74,8 +74,6 @@ pub(super) struct Report {
     pub(super) without_transaction: Vec<String>,
     /// Asks for `Status::is_drained`.
     pub(super) until_empty: bool,
-    /// Refuses a handler's own commit, whatever the consumer's policy is.
-    pub(super) strict: bool,
 }
 
 pub(super) struct Reply {

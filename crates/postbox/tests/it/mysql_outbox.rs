@@ -235,7 +235,7 @@ async fn a_writer_with_only_the_insert_privilege_is_told_its_grant() {
     shop.run(&format!("REVOKE ALL ON outbox_sequence FROM {user}")).unwrap();
 
     let message = shop.outbox.publish(&mut shop.begin().await, &event()).await.unwrap_err().to_string();
-    assert!(message.contains("\"Upgrading from 0.6.0\""), "{message}");
+    assert!(message.contains("outbox_sequence TO this user"), "{message}");
 
     let grant = message.rsplit(" and GRANT ").next().unwrap().split(" TO ").next().unwrap();
     shop.run(&format!("GRANT {grant} TO {user}")).unwrap();

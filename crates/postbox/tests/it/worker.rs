@@ -28,13 +28,13 @@ pub(crate) async fn pool_of(connections: u32) -> PgPool {
 }
 
 /// Creates a consumer with events of the type `placed`, each of its own aggregate. A failure makes one dead.
-/// The consumer's policy allows a handler's own COMMIT, and its leases outlast the test.
+/// The consumer's leases outlast the test.
 pub(crate) async fn fill(pool: &PgPool, consumer: &str, events: usize) -> Consumer<sqlx::Postgres> {
     let sql = format!(
         "SELECT postbox.subscribe('{consumer}');
 
          UPDATE postbox.queue_consumer
-         SET attempts_max = 1, lease_ms = 3600000, refuses_commit = false;
+         SET attempts_max = 1, lease_ms = 3600000;
 
          INSERT INTO postbox.queue ({COLUMNS})
          SELECT '{consumer}', gen_random_uuid(), n, gen_random_uuid(), 'new', false, now(), 'order', 'order', n,

@@ -92,7 +92,7 @@ async fn beside_snapshot(site: Site<'_>, scale: Scale) -> Result<Value> {
 }
 
 async fn apply_one(client: &Client) -> Result<()> {
-    let dispatch = "CALL postbox.dispatch_leases('billing', md5(''), 'bench', 1, '{}', 1, 1, '{\"strict\": true}')";
+    let dispatch = "CALL postbox.dispatch_leases('billing', md5(''), 'bench', 1, '{}', 1, 1, '{}')";
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
 
     loop {

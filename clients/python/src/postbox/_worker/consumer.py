@@ -13,7 +13,6 @@ from postbox._codec import codec_of
 from postbox._database import AsyncDatabase, Database
 from postbox._declaration import RetryPolicy
 from postbox._event import ReceivedEvent, TypedEvent, declaration_of
-from postbox._removed import refusing_options
 from postbox._worker.greenlets import private_event_loop
 from postbox._worker.handlers import Handler, Handlers, Key
 from postbox._worker.run import Run
@@ -34,7 +33,6 @@ _SHUTDOWN_TIMEOUT = timedelta(seconds=20)
 class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
     """`Source` is the kind of database, and `Result` is what a handler returns."""
 
-    @refusing_options("strict", "declare")
     def __init__(
         self,
         database: Source,

@@ -121,7 +121,6 @@ class Queue:
             "with_transaction": request.with_transaction,
             "without_transaction": request.without_transaction,
             "until_empty": request.until_empty,
-            "strict": True,  # makes the database refuse a handler's own commit
         }
         report_json = json.dumps({key: value for key, value in report.items() if value})
 

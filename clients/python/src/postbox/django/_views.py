@@ -12,7 +12,6 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase
 from postbox import _requests
 from postbox._caller import certificates_of
 from postbox._executor import run_blocking
-from postbox._removed import refusing_options
 from postbox._requests import BODY_BYTES_MAX, Receipt, Response
 from postbox.django import _rest_framework
 from postbox.django._body import body_of
@@ -24,7 +23,6 @@ _LATE_AUTHENTICATION = (
 )
 
 
-@refusing_options("strict")
 def idempotent[R: HttpRequest, **P](
     operation: str,
     *,

@@ -30,7 +30,7 @@ const TEXTBOOK_TABLE: &str = "CREATE TABLE textbook (
 const TEXTBOOK_INSERT: &str = "INSERT INTO textbook (aggregate_type, aggregate_id, event_type, payload)
     VALUES ('order', $1, 'order.placed', $2::text::json)";
 const PUBLISH: &str = "SELECT postbox.publish('order', $1::text, 'order.placed', $2::text::json)";
-const DISPATCH: &str = r#"CALL postbox.dispatch_leases('billing', $1, 'counted', 32, '{}', 32, 1, '{"strict": true}')"#;
+const DISPATCH: &str = "CALL postbox.dispatch_leases('billing', $1, 'counted', 32, '{}', 32, 1, '{}')";
 
 /// Each of the relay's steps, and the server's functions by which its round trip is recognized.
 const RELAY_STEPS: [(&str, [&str; 2]); 3] = [

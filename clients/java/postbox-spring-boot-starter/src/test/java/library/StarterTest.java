@@ -167,18 +167,12 @@ class StarterTest {
     }
 
     @ParameterizedTest
-    @CsvSource({
-        "postbox.strict, true",
-        "postbox.strict, false",
-        "postbox.worker.declare, true",
-        "postbox.worker.declare, false"})
-    void aRemovedPropertyFailsTheStartWithItsUpgradeStep(String property, boolean value) {
+    @ValueSource(strings = {"postbox.scheme", "postbox.worker.timout"})
+    void anUnknownPropertyFailsTheStart(String property) {
         application(Failing.class)
             .withBean(Postbox.class, Postbox::create)
-            .withPropertyValues("postbox.worker.enabled=false", property + "=" + value)
-            .run(context -> assertThat(context).getFailure()
-                .hasMessageContaining(property + " was removed in postbox 0.7.0; hint: remove the property")
-                .hasMessageEndingWith("see \"Upgrading from 0.6.0\" in the changelog"));
+            .withPropertyValues("postbox.worker.enabled=false", property + "=1")
+            .run(context -> assertThat(context).getFailure().hasMessageContaining(property + " is unknown; hint:"));
     }
 
     @Test

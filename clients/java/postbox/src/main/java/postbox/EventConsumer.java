@@ -5,7 +5,6 @@ import java.time.Duration;
 import java.util.Objects;
 import java.util.Optional;
 import javax.sql.DataSource;
-import postbox.internal.Upgrade;
 
 /**
  * Applies each event that has a handler once, in order per aggregate, on PostgreSQL, MySQL or MariaDB. It needs no
@@ -184,26 +183,6 @@ public final class EventConsumer {
     public EventConsumer handleSignals(boolean handles) {
         handlesSignals = handles;
         return this;
-    }
-
-    /**
-     * Always throws, with the upgrade step.
-     *
-     * @deprecated A consumer always declares itself, so remove this call.
-     */
-    @Deprecated(since = "0.7.0", forRemoval = true)
-    public EventConsumer declare() {
-        throw Upgrade.removed("declare()", "remove the call, because a consumer always declares itself");
-    }
-
-    /**
-     * Always throws, with the upgrade step.
-     *
-     * @deprecated Use {@link #retry}.
-     */
-    @Deprecated(since = "0.7.0", forRemoval = true)
-    public EventConsumer declare(RetryPolicy policy) {
-        throw Upgrade.removed("declare(policy)", "use retry(policy)");
     }
 
     /**

@@ -9,7 +9,6 @@ import java.util.List;
 import java.util.Set;
 import java.util.TreeSet;
 import java.util.UUID;
-import postbox.internal.Upgrade;
 
 /** MySQL and MariaDB. The statements are those of the Rust crate. */
 final class MySqlDialect implements Dialect {
@@ -94,7 +93,7 @@ final class MySqlDialect implements Dialect {
             }
 
             String grant = "GRANT SELECT, INSERT, UPDATE ON " + name("outbox_sequence") + " TO this user";
-            String message = error.getMessage() + "; hint: " + grant + ", and " + Upgrade.POINTER;
+            String message = error.getMessage() + "; hint: " + grant;
             throw new NotInstalledException(message, error.getSQLState(), error);
         }
     }

@@ -3,7 +3,6 @@ package postbox;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.Set;
-import postbox.internal.Upgrade;
 
 /**
  * Refuses the default schema on MySQL if it belongs to another database than the connection's, as when staging runs on
@@ -16,8 +15,7 @@ final class OwnerCheck {
     private static final Set<Integer> CODES_DENIED = Set.of(1370, 1449, 1045);
     private static final String HINT = "run postbox setup and "
         + "GRANT EXECUTE ON PROCEDURE postbox.check_owner to this user, "
-        + "or run postbox repair if its definer was dropped, or set the schema to \"postbox\" to skip this check; "
-        + Upgrade.POINTER;
+        + "or run postbox repair if its definer was dropped, or set the schema to \"postbox\" to skip this check";
 
     private final boolean isSchemaSet;
     private volatile boolean isWriterChecked;

@@ -12,7 +12,6 @@ import java.util.UUID;
 import javax.sql.DataSource;
 import postbox.internal.EndedTransactions;
 import postbox.internal.SideWrites;
-import postbox.internal.Upgrade;
 
 /**
  * Publishes and deduplicates events in the caller's transaction, on PostgreSQL, MySQL, MariaDB or SQLite. An instance
@@ -79,16 +78,6 @@ public final class Postbox {
      */
     public Postbox withPayloadBytesMax(int bytes) {
         return new Postbox(schema, ownerCheck, json, bytes);
-    }
-
-    /**
-     * Always throws, with the upgrade step.
-     *
-     * @deprecated The library always refuses unsafe code, so remove this call.
-     */
-    @Deprecated(since = "0.7.0", forRemoval = true)
-    public Postbox withStrict(boolean strict) {
-        throw Upgrade.removed("withStrict", "remove the call, because the library always refuses unsafe code");
     }
 
     /** Lets a handler write in other transactions. Those writes stay if it fails, and its retry repeats them. */
@@ -200,17 +189,6 @@ public final class Postbox {
      */
     public EventConsumer consumer(DataSource dataSource, String name, Handlers handlers) {
         return new EventConsumer(this, dataSource, name, handlers);
-    }
-
-    /**
-     * Always throws, with the upgrade step. It is no alias, because a consumer ignores the event types without a
-     * handler, and the program may rely on their failure.
-     *
-     * @deprecated Use {@link #consumer} under the same consumer name.
-     */
-    @Deprecated(since = "0.7.0", forRemoval = true)
-    public EventConsumer worker(DataSource dataSource, String consumer, Handlers handlers) {
-        throw Upgrade.removed("Postbox.worker", "use Postbox.consumer under the same consumer name");
     }
 
     /** The drivers know their product's name without a round trip. */

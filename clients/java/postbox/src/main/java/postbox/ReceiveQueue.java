@@ -137,8 +137,7 @@ final class ReceiveQueue {
             "done", report.done(),
             "with_transaction", report.running(true),
             "without_transaction", report.running(false),
-            "until_empty", mayEnd,
-            "strict", true));
+            "until_empty", mayEnd));
 
         boolean isPostgres = isPostgres(connection);
         List<Lease.Row> rows = new ArrayList<>();

@@ -69,8 +69,8 @@ public final class PostboxAutoConfiguration {
 
     @Bean
     @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static RemovedProperties postboxRemovedProperties(Environment environment) {
-        return new RemovedProperties(environment);
+    static UnknownProperties postboxUnknownProperties(Environment environment) {
+        return new UnknownProperties(environment);
     }
 
     /** A child context needs none, because its events also reach the parent. */
