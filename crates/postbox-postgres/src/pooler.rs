@@ -23,7 +23,7 @@ use postbox_engine::SourceError;
 /// How a user gets what needs a session of its own.
 pub const OWN_SESSION_HINT: &str = "set source.url (the variable POSTBOX__SOURCE__URL) to a direct URL. If this proxy \
     gives each connection a server session of its own, as a pool in session mode does, set source.url to this URL with \
-    the option own_session=true instead. Never add that option in transaction mode, and remove it before a rollback to 0.5.0";
+    the option own_session=true instead. Never add that option in transaction mode";
 
 /// Fails if the URL says `own_session=true`, but the connection has lost its server session. That would mix up prepared
 /// statements, locks and `LISTEN`.

@@ -11,7 +11,7 @@ import { QUEUE_COLUMNS, QUEUE_STATES, countLink, problemRow } from "./overview.j
 function workersCard({ workers }) {
   if (workers === null) return card("Workers", empty("This queue records no workers", "run `postbox migrate`."));
   if (workers.length === 0) {
-    const advice = "start a worker. One that uses plain SQL, or a library of release 0.3.0, is not listed.";
+    const advice = "start a worker. One that uses plain SQL is not listed.";
     return card("Workers", empty("No worker sends heartbeats", advice));
   }
 

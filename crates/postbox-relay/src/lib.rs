@@ -24,7 +24,6 @@ mod monitor;
 mod receivers;
 #[cfg(test)]
 mod reference_pages;
-mod removed;
 mod run;
 mod service;
 mod signals;
@@ -36,6 +35,4 @@ mod validation;
 mod verify;
 
 pub use postbox_engine::{Counters, Stopped};
-#[doc(hidden)]
-pub use removed::{migrate_with, run_with};
 pub use run::{Runner, migrate, run};

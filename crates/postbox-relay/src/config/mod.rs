@@ -33,9 +33,6 @@ mod units;
 mod unknown_variables;
 mod validate;
 
-#[doc(hidden)]
-#[allow(deprecated, reason = "only its users get the note")]
-pub use crate::removed::{Config, load};
 pub(crate) use connections::TenantConnections;
 pub(crate) use dashboard::DashboardSection;
 pub(crate) use database::Database;

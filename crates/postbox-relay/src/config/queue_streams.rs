@@ -58,9 +58,8 @@ impl Settings {
         let first_step =
             if database.is_default() { "try `postbox relay --demo`, or set DATABASE_URL, or " } else { "" };
         let hint = format!(
-            "{first_step}set sink under [stream.{name}]; sink = \"stdout\" prints the events, see \"Upgrading from 0.6.0\" in \
-             the changelog; a stream needs no sink only if it is the single one, and reads postbox's own outbox on \
-             PostgreSQL, MySQL or MariaDB"
+            "{first_step}set sink under [stream.{name}]; sink = \"stdout\" prints the events; a stream needs no sink \
+             only if it is the single one, and reads postbox's own outbox on PostgreSQL, MySQL or MariaDB"
         );
         Err(invalid(format!("stream {name} has no sink"), hint))
     }

@@ -2,7 +2,7 @@
 
 use super::error::{ConfigError, invalid};
 use super::settings::Settings;
-use super::sink_tables::{RemovedKey, SinkTables, Splitter};
+use super::sink_tables::{SinkTables, Splitter};
 use super::units::{show_duration, show_size};
 use super::validate::{check_name, check_source_name};
 use postbox_queue::internal::{Begin, ConsumerOptions, Field};
@@ -16,12 +16,6 @@ use std::time::Duration;
 
 /// The name is part of every key in the queue.
 const NAME_BYTES_MAX: usize = 100;
-
-const REMOVED_KEYS: &[RemovedKey] = &[(
-    "handler_commit",
-    "handler_commit was removed in postbox 0.7.0, because the libraries always refuse a handler's own commit; hint: \
-     remove the key, and see \"Upgrading from 0.6.0\" in the changelog",
-)];
 
 /// `[receive.NAME]`. `receive.toml` describes the keys.
 #[derive(Clone, Debug, Default)]
@@ -62,7 +56,7 @@ impl<'de> Visitor<'de> for TableVisitor {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<ReceiveSettings, A::Error> {
         let mut tables = SinkTables::new();
-        let options = ConsumerOptions::deserialize(Splitter::new(map, &mut tables).refusing(REMOVED_KEYS))?;
+        let options = ConsumerOptions::deserialize(Splitter::new(map, &mut tables))?;
         Ok(ReceiveSettings { options, tables })
     }
 }

@@ -9,24 +9,16 @@ use std::collections::BTreeMap;
 
 pub(super) type SinkTables = BTreeMap<SinkType, SinkTable>;
 
-/// A key that a release has removed, and the error with its upgrade step.
-pub(super) type RemovedKey = (&'static str, &'static str);
-
 /// Presents a map to a derived `Deserialize`, but diverts every key that names a sink into `tables`.
 pub(super) struct Splitter<'a, A> {
     map: A,
     tables: &'a mut SinkTables,
     fields: &'static [&'static str],
-    removed: &'static [RemovedKey],
 }
 
 impl<'a, A> Splitter<'a, A> {
     pub(super) fn new(map: A, tables: &'a mut SinkTables) -> Splitter<'a, A> {
-        Splitter { map, tables, fields: &[], removed: &[] }
-    }
-
-    pub(super) fn refusing(self, removed: &'static [RemovedKey]) -> Splitter<'a, A> {
-        Splitter { removed, ..self }
+        Splitter { map, tables, fields: &[] }
     }
 }
 
@@ -56,7 +48,7 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Splitter<'_, A> {
     type Error = A::Error;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, A::Error> {
-        while let Some(key) = self.map.next_key_seed(KnownKey { fields: self.fields, removed: self.removed })? {
+        while let Some(key) = self.map.next_key_seed(KnownKey { fields: self.fields })? {
             let Some(sink) = SinkType::named(key) else { return seed.deserialize(key.into_deserializer()).map(Some) };
             if let Some(table) = self.map.next_value_seed(sink)?
                 && self.tables.insert(sink, table).is_some()
@@ -75,7 +67,6 @@ impl<'de, A: MapAccess<'de>> MapAccess<'de> for Splitter<'_, A> {
 /// Accepts one of these fields, or a sink's name. Failing while the key is read gives the error the key's position.
 struct KnownKey {
     fields: &'static [&'static str],
-    removed: &'static [RemovedKey],
 }
 
 impl<'de> DeserializeSeed<'de> for KnownKey {
@@ -83,10 +74,6 @@ impl<'de> DeserializeSeed<'de> for KnownKey {
 
     fn deserialize<D: Deserializer<'de>>(self, from: D) -> Result<&'static str, D::Error> {
         let key = String::deserialize(from)?;
-        if let Some((_, error)) = self.removed.iter().find(|(name, _)| *name == key) {
-            return Err(D::Error::custom(error));
-        }
-
         let known: Vec<&str> = self.fields.iter().copied().chain(SinkType::all().map(SinkType::name)).collect();
 
         // The same form as serde's `unknown_field`, which only takes a static list.

@@ -170,7 +170,7 @@ impl Service {
     pub(crate) async fn require_served_subscribers(&self) -> Result<(), Error> {
         let Some(Advice { problem, hint }) = self.first_sink_refusal().await? else { return Ok(()) };
 
-        Err(Error::invalid(problem, format!("{hint}; see \"Upgrading from 0.6.0\" in the changelog")))
+        Err(Error::invalid(problem, hint))
     }
 
     /// Describes a subscriber that this configuration leaves out, unless `main` has had a sink before.

@@ -27,15 +27,11 @@ impl Service {
         database: Database<'_>,
         stream: &str,
     ) -> Result<Option<Finding>, Failure> {
-        let record = match self.admin(database)?.destinations(stream).await? {
-            StoredDestinations::Found(text) => Record::parse(&text),
-            // The outboxes on PostgreSQL and SQLite report their old versions themselves.
-            StoredDestinations::OldSchema if !database.is_own_outbox_on_postgres_or_sqlite() => {
-                let what = format!("stream {stream}: remembering the sink needs newer side tables");
-                return Ok(Some(Finding::passed(what).with_remedy("postbox migrate".into())));
-            }
-            StoredDestinations::OldSchema | StoredDestinations::Absent => return Ok(None),
+        let StoredDestinations::Found(text) = self.admin(database)?.destinations(stream).await? else {
+            return Ok(None);
         };
+        let record = Record::parse(&text);
+
         // The sink's own check reports invalid options.
         let Ok(candidate) = self.candidate(stream).await else { return Ok(None) };
 

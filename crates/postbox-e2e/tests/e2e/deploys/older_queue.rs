@@ -13,8 +13,6 @@ on_all_servers! {
     commands_fail_with_the_upgrade_step
     only_a_declared_ten_attempts_stay
     the_printed_script_upgrades_too
-    a_removed_routine_names_its_upgrade_step
-    a_call_that_began_before_the_migration_can_finish
     declare_worker_needs_a_workers_id
     a_worker_with_single_grants_can_declare_itself
 }
@@ -157,41 +155,6 @@ fn the_printed_script_upgrades_too(server: Server) {
     site.call(&format!(r#"declare_worker('mail', '{{"worker": "{WORKER}"}}')"#)).unwrap();
     assert_eq!(attempts(&site), "billing:300 mail:300");
     site.postbox("status");
-}
-
-fn a_removed_routine_names_its_upgrade_step(server: Server) {
-    let site = older_site(server);
-    site.postbox("migrate queue");
-
-    let arguments = format!("'billing', '{WORKER}', 'old', 1, '{{}}', 1, 1");
-    let mut calls = vec![format!("CALL postbox.dispatch({arguments})")];
-    if server.is_postgres() {
-        calls.push(format!("SELECT postbox.queue_dispatch({arguments})"));
-        calls.push(format!("SELECT postbox.queue_enqueue({})", ["NULL"; 16].join(", ")));
-    }
-
-    for call in calls {
-        let error = site.try_sql(&call).unwrap_err();
-        assert!(error.contains("was removed in postbox 0.7.0; hint: upgrade"), "{error}");
-        assert!(error.contains(r#""Upgrading from 0.6.0" in the changelog"#), "{error}");
-    }
-}
-
-/// Such a call runs the old `queue_mistakes` with the new definitions of its helpers.
-fn a_call_that_began_before_the_migration_can_finish(server: Server) {
-    let site = older_site(server);
-    site.postbox("migrate queue");
-
-    if server.is_postgres() {
-        let is_late = "postbox.queue_has_joined_late('billing')";
-        let had_applied = "postbox.queue_had_applied('billing', now())";
-        assert_eq!(site.value(&format!("SELECT {is_late} OR {had_applied}")), "f");
-    } else {
-        let calls = "CALL queue_has_joined_late('billing', @is_late);
-                     CALL queue_find_other_name('billing', @other);
-                     SELECT @is_late OR @other IS NOT NULL";
-        assert_eq!(site.value(calls), "0");
-    }
 }
 
 fn declare_worker_needs_a_workers_id(server: Server) {

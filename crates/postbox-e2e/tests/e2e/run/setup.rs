@@ -218,7 +218,7 @@ fn a_stream_that_can_have_no_consumer_needs_a_sink() {
     let event = site.publish("order.placed");
 
     let refused = site.folder.run(&["relay", "--once"]);
-    refused.failed_with(2, &["stream main has no sink", "sink = \"stdout\"", "Upgrading from 0.6.0"]);
+    refused.failed_with(2, &["stream main has no sink", "sink = \"stdout\""]);
     site.folder.check(0, &["WARN  stream main has no sink"]);
 
     site.write_config("[stream.main]\nsink = \"stdout\"");

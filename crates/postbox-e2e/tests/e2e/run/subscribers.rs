@@ -172,7 +172,7 @@ fn a_migration_can_subscribe_a_consumer(server: Server) {
     let _endpoint = write_webhook_file(&site);
     let warning = "consumer billing has subscribed, but";
     site.folder.run(&arguments(&["--config", "sink.toml"], "true")).failed_with(2, &[warning]);
-    site.folder.run(&["relay", "--once", "--config", "sink.toml"]).failed_with(1, &[warning, "Upgrading from 0.6.0"]);
+    site.folder.run(&["relay", "--once", "--config", "sink.toml"]).failed_with(1, &[warning]);
     assert!(site.folder.run(&["check", "--config", "sink.toml"]).stdout.contains(&format!("FAIL  {warning}")));
 
     for name in ["billing", "configured"] {
