@@ -2,7 +2,6 @@
 
 import type { Id, OutgoingEvent } from "./core/event.js";
 import { idText, toEventId } from "./core/ids.js";
-import { refuseUnknownOptions } from "./core/options.js";
 import { type Row, toRow } from "./core/row.js";
 import { toJson } from "./core/validate.js";
 import { type Adapter, PostgresStore } from "./sql/postgres.js";
@@ -111,9 +110,7 @@ export class PostgresPostbox<Tx> extends Postbox<Tx> {
   readonly store: PostgresStore<Tx>;
 
   /** @internal */
-  constructor(adapter: Adapter<Tx>, options: PostboxOptions, adapterOptions: readonly string[] = []) {
-    refuseUnknownOptions(options, ["schema", ...adapterOptions]);
-
+  constructor(adapter: Adapter<Tx>, options: PostboxOptions) {
     const store = new PostgresStore(adapter, options.schema);
     super(store);
     this.store = store;

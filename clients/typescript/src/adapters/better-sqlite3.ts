@@ -4,7 +4,6 @@ import type { Database, Statement } from "better-sqlite3";
 import { InvalidIdError, SequenceConflictError } from "../core/errors.js";
 import type { Id, OutgoingEvent } from "../core/event.js";
 import { idText, toEventId, uuid7 } from "../core/ids.js";
-import { refuseUnknownOptions } from "../core/options.js";
 import { checkSize, contentTypeOf, PAYLOAD_BYTES_MAX, type Row, toRow } from "../core/row.js";
 import type { PostboxOptions } from "../postbox.js";
 import { describe, notInstalled, notInTransaction } from "../sql/failure.js";
@@ -161,6 +160,5 @@ export function createPostbox(
   db: Database,
   options: PostboxOptions & { payloadBytesMax?: number | undefined } = {},
 ): SqlitePostbox {
-  refuseUnknownOptions(options, ["schema", "payloadBytesMax"]);
   return new SqlitePostbox(db, options.schema ?? "postbox", options.payloadBytesMax ?? PAYLOAD_BYTES_MAX);
 }

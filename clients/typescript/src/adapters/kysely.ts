@@ -76,7 +76,6 @@ export function createPostbox<Tx extends Transaction>(
       missingPoolHint: options.pool ? undefined : POOL_HINT,
     },
     options,
-    ["pool"],
   );
 }
 

@@ -6,7 +6,6 @@
 import type { ClientSession, Collection, Db } from "mongodb";
 import type { Id, OutgoingEvent } from "../core/event.js";
 import { uuid7 } from "../core/ids.js";
-import { refuseUnknownOptions } from "../core/options.js";
 import { checkSize, PAYLOAD_BYTES_MAX, type Row, toRow } from "../core/row.js";
 import { notInTransaction } from "../sql/failure.js";
 import { inboxKey } from "../sql/store.js";
@@ -128,8 +127,6 @@ export function createPostbox(
   } = {},
 ): MongoPostbox {
   if (!("collection" in db)) throw new TypeError("postbox needs a MongoDB database; hint: pass client.db(..)");
-  refuseUnknownOptions(options, ["outboxCollection", "inboxCollection", "payloadBytesMax"]);
-
   return new MongoPostbox(
     db.collection(options.outboxCollection ?? "outbox"),
     db.collection(options.inboxCollection ?? "postbox_inbox"),

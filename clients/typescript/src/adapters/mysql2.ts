@@ -1,7 +1,6 @@
 // `postbox/mysql2`: transactions of mysql2 on MySQL and MariaDB.
 
 import type { Connection, Pool } from "mysql2/promise";
-import { refuseUnknownOptions } from "../core/options.js";
 import { PAYLOAD_BYTES_MAX } from "../core/row.js";
 import { Postbox, type PostboxOptions } from "../postbox.js";
 import { MysqlStore } from "../sql/mysql.js";
@@ -18,8 +17,6 @@ export function createPostbox(
   options: PostboxOptions & { payloadBytesMax?: number | undefined } = {},
 ): Postbox<Connection> {
   if (!("pool" in pool)) throw new TypeError("postbox needs a pool of mysql2/promise; hint: pass pool.promise()");
-  refuseUnknownOptions(options, ["schema", "payloadBytesMax"]);
-
   const payloadBytesMax = options.payloadBytesMax ?? PAYLOAD_BYTES_MAX;
   return new Postbox(new MysqlStore(pool, options.schema, payloadBytesMax));
 }

@@ -76,7 +76,6 @@ export function createPostbox<Prisma extends Queryable & { $connect: unknown; $t
       missingPoolHint: options.pool ? undefined : POOL_HINT,
     },
     options,
-    ["pool"],
   );
 }
 

@@ -75,7 +75,6 @@ export function createPostbox<Tx extends Transaction>(
       pool: () => options.pool,
     },
     options,
-    ["pool"],
   );
 }
 

@@ -4,7 +4,6 @@
 import { createHash } from "node:crypto";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { isStorable } from "../core/ids.js";
-import { refuseUnknownOptions } from "../core/options.js";
 import { describeWithStack } from "../sql/failure.js";
 import type { PostgresStore, RequestKey } from "../sql/postgres.js";
 import { type Answer, problem, send } from "./answer.js";
@@ -44,8 +43,6 @@ export interface Exchange<Tx, Request> {
 }
 
 export function checkOptions(options: IdempotencyOptions<never>): void {
-  refuseUnknownOptions(options, ["operation", "tenant", "patienceMs", "onError"]);
-
   const { operation, patienceMs = 1 } = options;
   if (!operation || !isStorable(operation)) throw new TypeError("an idempotent route needs an operation");
   if (!(patienceMs >= 1 && patienceMs < 2 ** 31)) {

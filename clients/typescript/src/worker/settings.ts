@@ -2,7 +2,6 @@
 
 import { hostname } from "node:os";
 import { STATEMENT_TIMEOUT_MS, TIMER_MS_MAX } from "../core/deadline.js";
-import { refuseUnknownOptions } from "../core/options.js";
 import type { RetryPolicy } from "../queue/declaration.js";
 import { describe } from "../sql/failure.js";
 import type { QueuedEvent } from "../sql/store.js";
@@ -74,25 +73,6 @@ export interface ConsumerOptions {
   onWarning?: ((message: string, event?: QueuedEvent) => void) | undefined;
 }
 
-/** The compiler checks that no option is missing here. */
-const OPTION_NAMES = Object.keys({
-  retry: true,
-  rate: true,
-  order: true,
-  concurrency: true,
-  batch: true,
-  pollIntervalMs: true,
-  listen: true,
-  ownSession: true,
-  name: true,
-  timeoutMs: true,
-  warnAfterMs: true,
-  statementTimeoutMs: true,
-  shutdownTimeoutMs: true,
-  onError: true,
-  onWarning: true,
-} satisfies Record<keyof ConsumerOptions, true>);
-
 export type Settings = {
   [Name in Exclude<keyof ConsumerOptions, "rate" | "order">]: NonNullable<ConsumerOptions[Name]>;
 } & {
@@ -106,8 +86,6 @@ export type Settings = {
 };
 
 export function toSettings(consumer: string, options: ConsumerOptions): Settings {
-  refuseUnknownOptions(options, OPTION_NAMES);
-
   const prefix = `postbox: consumer ${consumer}:`;
 
   function logError(error: unknown, event?: QueuedEvent): void {

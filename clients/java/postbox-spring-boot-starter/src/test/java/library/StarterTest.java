@@ -166,15 +166,6 @@ class StarterTest {
         assertThat(column("SELECT order_id FROM invoices")).containsExactly("1");
     }
 
-    @ParameterizedTest
-    @ValueSource(strings = {"postbox.scheme", "postbox.worker.timout"})
-    void anUnknownPropertyFailsTheStart(String property) {
-        application(Failing.class)
-            .withBean(Postbox.class, Postbox::create)
-            .withPropertyValues("postbox.worker.enabled=false", property + "=1")
-            .run(context -> assertThat(context).getFailure().hasMessageContaining(property + " is unknown; hint:"));
-    }
-
     @Test
     void eachConsumerIsDeclaredWithItsOwnTypesAndPolicy() {
         String retry = "postbox.worker.retry." + consumer + "_mail.";
