@@ -3,9 +3,9 @@
 //! A dead event's held row records whether the event died under `skip` or under `block`. A change of the default therefore
 //! neither starts nor ends a block, and an event that later events may have overtaken never starts to block.
 //!
-//! The record is in the row's `failing`, the total backoff, which a dead event does not need and a retry resets. Every
-//! source has that column in every version of its schema. Releases up to 0.6.0 left the backoff there, so their rows have
-//! no record.
+//! The record is in the row's `failing`, the total backoff, which a dead event does not need and a retry resets. The relays
+//! of release 0.7.0 read it there. The view `held_event` shows it as `died_under`. Releases up to 0.6.0 left the backoff in
+//! that column, so their rows have no record.
 
 use std::time::Duration;
 

@@ -1,7 +1,7 @@
 //! Why an event is dead, as a typed code, and how that code is stored.
 //!
-//! A held row has only an error text, so the code is stored as a prefix of that text. This module alone writes and
-//! parses the prefix. Routing uses the code to decide what a dead letter may contain.
+//! The code is stored as a prefix of the held row's error, where the relays of release 0.7.0 write and read it. The view
+//! `held_event` shows it as `is_poison`. Routing uses the code to decide what a dead letter may contain.
 //!
 //! A *dead* event has failed permanently. Its *held row* records that, and its *dead letter* is a copy for another topic.
 

@@ -6,8 +6,8 @@
 use postbox_engine::{Crashes, Log};
 use std::time::Duration;
 
-/// Runs one relay after another. `relay` must return a log with a short lease, and `store_error` must write an error
-/// into the lease row.
+/// Runs one relay after another. `relay` must return a log with a short lease, and `store_error` must write a
+/// retention error into the lease row.
 pub(crate) async fn assert_crash_counting<L: Log>(relay: impl Fn() -> L, store_error: impl AsyncFn(&str)) {
     let one = Some((7, 0));
     let other = Some((8, 0));
@@ -37,7 +37,7 @@ pub(crate) async fn assert_crash_counting<L: Log>(relay: impl Fn() -> L, store_e
     next(crashes(2, one, 1)).await.suspect(one).await.unwrap();
 
     // A retention error does not excuse the suspect.
-    store_error("retention: the disk is full").await;
+    store_error("the disk is full").await;
     next(crashes(3, one, 2)).await.suspect(other).await.unwrap();
     let log = next(crashes(4, other, 1)).await;
 

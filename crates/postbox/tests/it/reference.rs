@@ -130,6 +130,7 @@ async fn postgres_tables_match_the_catalog() {
     };
     assert_same(&table_cells("Outbox on PostgreSQL", &[0, 1, 2]), &query(&db, &columns("outbox")).await);
     assert_same(&table_cells("Stream lag", &[0, 1]), &query(&db, &columns("lag")).await);
+    assert_same(&table_cells("Held events", &[0, 1]), &query(&db, &columns("held_event")).await);
 
     // `trace` is a function, so its columns appear in `information_schema` only through a view.
     let view = "CREATE VIEW postbox.traced AS SELECT * FROM postbox.trace(NULL)";
@@ -150,7 +151,9 @@ fn sqlite_tables_match_the_catalog() {
     assert_same(&table_cells("Outbox on SQLite", &[0, 1, 2]), &query_sqlite(&db, outbox));
 
     // The computed columns of a SQLite view have no declared type, so only their names are compared.
-    for (heading, view) in [("Stream lag", "postbox_lag"), ("Event trace", "postbox_trace")] {
+    for (heading, view) in
+        [("Stream lag", "postbox_lag"), ("Held events", "postbox_held_event"), ("Event trace", "postbox_trace")]
+    {
         let rows = table_cells(heading, &[0, 2]);
         let names = rows.iter().map(|row| row.split(' ').next().unwrap().to_owned()).collect();
         assert_same(&names, &query_sqlite(&db, &format!("SELECT name FROM pragma_table_info('{view}')")));

@@ -58,7 +58,8 @@ async fn crashes_are_blamed_on_the_only_event_in_flight(version: PgVersion) {
     let db = Db::new(version).await;
     // Each log is dropped as in a crash, and the next one waits for its lease to expire.
     let relay = || PostgresLog::new(PostgresOptions { ttl: SECOND, ..db.options() });
-    let store_error = async |error: &str| db.sql(&format!("UPDATE postbox.lease SET error = '{error}'")).await;
+    let store_error =
+        async |error: &str| db.sql(&format!("UPDATE postbox.lease SET retention_error = '{error}'")).await;
     assert_crash_counting(relay, store_error).await;
 }
 

@@ -555,7 +555,7 @@ async fn crashes_are_blamed_on_the_only_event_in_flight() {
     // Each log is dropped as in a crash, and the next one waits for its lease to expire.
     let relay = || SqliteLog::new(Options { lease: Duration::from_secs(1), ..file.options("r") });
     let store_error = async |error: &str| {
-        file.connect().execute("UPDATE postbox_lease SET error = ?1", [error]).unwrap();
+        file.connect().execute("UPDATE postbox_lease SET retention_error = ?1", [error]).unwrap();
     };
     assert_crash_counting(relay, store_error).await;
 }

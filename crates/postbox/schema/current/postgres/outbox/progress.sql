@@ -52,7 +52,7 @@ CREATE TABLE {schema}.lease (
 
   owner          text,
   epoch          bigint     NOT NULL DEFAULT 0,       -- the fencing token, which increases with each lease term
-  until          timestamptz,                         -- when the lease expires
+  until          timestamptz,                         -- the expiry; without an owner, when a relay failed to start
   lasts          interval,                            -- the time from a renewal to the expiry
   error          text,                                -- what kept the owner from sending when it last checked
 
@@ -81,6 +81,9 @@ CREATE TABLE {schema}.lease (
 
   -- Where the stream's relays send its events, and each change of that, as JSON. Only shard 0 has it.
   destinations   text,
+
+  -- What keeps the owner from removing expired events. Delivery continues meanwhile.
+  retention_error text,
 
   PRIMARY KEY (stream, shard)
 ) WITH (fillfactor = 50, autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 500);
@@ -124,6 +127,12 @@ WHERE verb IN ('pause', 'resume');
 --   replay     queued to be sent again
 --   discarded  abandoned
 --   done       published
+--
+-- Operators read the view `held_event`, which has a column for each of these three facts:
+--
+--   delivery    the sign of `replay`
+--   died_under  a dead event's `failing`: 800,000 hours stands for the policy `skip`, and 800,001 hours for `block`
+--   is_poison   a dead event's `error` begins with "the relay ended"
 CREATE TABLE {schema}.held (
   stream           text        NOT NULL,
   id               bigint      NOT NULL,              -- outbox.id

@@ -1,4 +1,4 @@
--- What operators query: the view `lag` and the function trace(). Both work while no relay runs.
+-- What operators query: the views `lag` and `held_event`, and the function trace(). All work while no relay runs.
 
 -- Counts the events that a shard's cursor has not passed. The first four arguments are columns of `cursor`. Each of the
 -- three scans stops after about 10,000 events of the stream.
@@ -109,7 +109,8 @@ SELECT
   h.oldest_dead,
   clock_timestamp() - c.at AS last_settled,
   clock_timestamp() - b.at AS oldest_bin,       -- the time since the cursor passed the oldest retained event
-  coalesce(l.error, e.error) AS last_error,     -- the stream's error, or else that of the event that failed last
+  -- The stream's error, or else that of the event that failed last.
+  coalesce(l.error, 'retention: ' || l.retention_error, e.error) AS last_error,
   a.oldest_pending                              -- excludes failed events, and those that wait behind them
 FROM {schema}.lease l
 
@@ -193,6 +194,31 @@ CROSS JOIN LATERAL (
     END,
     t.oldest_due) AS oldest_pending
 ) a;
+
+-- The events that have failed, wait, or are delayed or discarded. The comment on the table `held` explains the states.
+CREATE VIEW {schema}.held_event AS
+SELECT
+  stream,
+  event_id,
+  aggregate_type,
+  aggregate_id,
+  event_type,
+  CASE WHEN replay = 0 THEN 'first' WHEN replay > 0 THEN 'replay' ELSE 'dead_letter' END AS delivery,
+  state,
+  attempts,
+  due_at,
+  error,
+
+  -- The stream's policy `dead` when the event died. Release 0.6.0 and earlier ones did not record it.
+  CASE
+    WHEN state = 'dead' AND failing = interval '800000 hours' THEN 'skip'
+    WHEN state = 'dead' AND failing = interval '800001 hours' THEN 'block'
+  END AS died_under,
+
+  -- Sending the event has crashed relays, so its dead letter has no content.
+  (state = 'dead' AND error LIKE 'the relay ended%') IS TRUE AS is_poison
+FROM {schema}.held
+WHERE state <> 'done';
 
 -- An event's delivery state, with one row per stream and one more per replay. If no relay has ever run, the only row
 -- has no stream. If the event is not in the outbox, there is no row.

@@ -109,10 +109,19 @@ CREATE TABLE "postbox_lease" (
   alone    INTEGER NOT NULL DEFAULT 0,  -- consecutive crashes with that event in flight; three make it dead
 
   -- Where the stream's relays send its events, and each change of that, as JSON.
-  destinations TEXT
+  destinations TEXT,
+
+  -- What keeps the owner from removing expired events. Delivery continues meanwhile.
+  retention_error TEXT
 ) STRICT, WITHOUT ROWID;
 
 -- Events that a stream's cursor has passed without publishing them, and events that are to be sent again.
+--
+-- Operators read the view postbox_held_event, which has a column for each of these three facts:
+--
+--   delivery    the sign of `replay`
+--   died_under  a dead event's `failing`: 800,000 hours stands for the policy `skip`, and 800,001 hours for `block`
+--   is_poison   a dead event's `error` begins with "the relay ended"
 CREATE TABLE "postbox_held" (
   stream   TEXT    NOT NULL,
   id       INTEGER NOT NULL,            -- the event's id in the outbox

@@ -7,7 +7,7 @@ WITH clock AS (
 ),
 passed AS (
   SELECT l.stream,
-    l.error,
+    coalesce(l.error, 'retention: ' || l.retention_error) AS error,
     CASE WHEN l.until > now THEN l.owner END AS owner,
     now,
     coalesce((
@@ -91,6 +91,27 @@ FROM (
     )) AS last_error
   FROM passed p
 );
+
+-- The events that have failed, wait, or are delayed or discarded.
+CREATE VIEW "postbox_held_event" AS
+SELECT h.stream, o.event_id, o.aggregate_type, o.aggregate_id, o.event_type,
+  CASE WHEN h.replay = 0 THEN 'first' WHEN h.replay > 0 THEN 'replay' ELSE 'dead_letter' END AS delivery,
+  h.state,
+  h.attempts,
+  strftime('%Y-%m-%dT%H:%M:%fZ', h.due_at / 1000.0, 'unixepoch') AS due_at,
+  h.error,
+
+  -- The stream's policy `dead` when the event died. Release 0.6.0 and earlier ones did not record it.
+  CASE
+    WHEN h.state = 'dead' AND h.failing = 800000 * 3600000 THEN 'skip'
+    WHEN h.state = 'dead' AND h.failing = 800001 * 3600000 THEN 'block'
+  END AS died_under,
+
+  -- Sending the event has crashed relays, so its dead letter has no content.
+  h.state = 'dead' AND instr(coalesce(h.error, ''), 'the relay ended') = 1 AS is_poison
+FROM "postbox_held" h
+JOIN "postbox_outbox" o ON o.id = h.id
+WHERE h.state <> 'done';
 
 -- The delivery state of each event: one row per stream, and one more per replay. Times are ISO 8601 text.
 --
