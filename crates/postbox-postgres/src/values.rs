@@ -2,7 +2,9 @@
 
 use bytes::BytesMut;
 use std::error::Error;
+use std::fmt::Display;
 use tokio_postgres::Row;
+use tokio_postgres::row::RowIndex;
 use tokio_postgres::types::{Format, FromSql, IsNull, ToSql, Type};
 
 /// Quotes a string for SQL. Backslashes need no escape, because postbox's sessions set `standard_conforming_strings`.
@@ -29,11 +31,11 @@ pub fn raw_columns(row: &Row) -> impl Iterator<Item = Option<&[u8]>> {
 }
 
 /// Decodes a non-null text column for display. Replaces invalid UTF-8, which a SQL_ASCII database can contain.
-pub fn lossy_text(row: &Row, column: usize) -> String {
+pub fn lossy_text(row: &Row, column: impl RowIndex + Display) -> String {
     optional_lossy_text(row, column).expect("the column is not null")
 }
 
-pub fn optional_lossy_text(row: &Row, column: usize) -> Option<String> {
+pub fn optional_lossy_text(row: &Row, column: impl RowIndex + Display) -> Option<String> {
     row.get::<_, Option<Raw<'_>>>(column).map(|text| String::from_utf8_lossy(text.0).into_owned())
 }
 

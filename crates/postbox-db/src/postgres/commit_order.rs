@@ -10,7 +10,7 @@ use postbox_postgres::internal::values::literal;
 use tokio_postgres::error::SqlState;
 use tokio_postgres::{Client, Row};
 
-/// The version of the outbox that adds the setting.
+/// The version of the outbox that adds the setting. `repair` also works on older ones.
 const VERSION: i32 = 7;
 const CHANGE: &str = "change the setting commit_order";
 /// The comment on the function `commit_order` that records a chosen `false`. A library's script reads no configuration,
@@ -50,11 +50,12 @@ async fn query(client: &Client, action: &str, sql: &str) -> Result<Row, SourceEr
     with_timeout(STATEMENT_TIMEOUT, action, client.query_typed_one(sql, &[])).await
 }
 
-/// The setting is off in an outbox that is too old to have it.
+/// The setting is off while the outbox does not exist.
 pub async fn read(location: &Location) -> Result<CommitOrder, SourceError> {
     let session = connect(location).await?;
-    if migrate::version(&session, &location.schema).await? < VERSION {
-        return Ok(CommitOrder::default());
+    match migrate::version(&session, &location.schema).await? {
+        0 => return Ok(CommitOrder::default()),
+        installed => migrate::require_current(&location.schema, installed)?,
     }
 
     let read_setting = format!(

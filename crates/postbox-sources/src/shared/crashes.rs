@@ -6,9 +6,6 @@
 //!
 //! In poison isolation, a relay sends events one by one to find the event that crashes it.
 
-mod lease_error;
-
-pub(crate) use lease_error::LeaseError;
 use postbox_engine::{Crashes, HeldId, NO_SUSPECT};
 
 /// Formats an event's id for the `hand` and `suspect` columns.
@@ -36,11 +33,10 @@ pub(crate) fn blames_no_event_sql(column: &str) -> String {
 /// The `SET` assignments for acquiring a lease. `crashed` is the SQL condition that the previous holder crashed.
 ///
 /// A crash is blamed on the only event in flight, unless the lease has a delivery error: during a sink outage, relays
-/// are killed for unrelated reasons. A [`LeaseError::Retention`] is not a delivery error.
+/// are killed for unrelated reasons.
 /// A blamed event becomes the `suspect`. `alone` rises if it was the suspect already, and restarts at 1 otherwise.
 pub(crate) fn count_crash_sql(crashed: &str) -> String {
-    let is_retention_error = LeaseError::Retention.predicate();
-    let blamed = format!("{crashed} AND hand IS NOT NULL AND (error IS NULL OR {is_retention_error})");
+    let blamed = format!("{crashed} AND hand IS NOT NULL AND error IS NULL");
 
     format!(
         "crashes = crashes + CASE WHEN {crashed} THEN 1 ELSE 0 END,
@@ -50,7 +46,7 @@ pub(crate) fn count_crash_sql(crashed: &str) -> String {
     )
 }
 
-/// The `SET` assignments that record the only event in flight and the relay's current error. Both arguments are SQL
+/// The `SET` assignments that record the only event in flight and the relay's delivery error. Both arguments are SQL
 /// expressions that may be NULL. A NULL `event` clears the crash history.
 pub(crate) fn set_in_flight_sql(event: &str, error: &str) -> String {
     format!(

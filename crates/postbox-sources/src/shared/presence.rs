@@ -23,22 +23,11 @@ pub(crate) const SERVER_STARTED: &str = "pg_catalog.pg_postmaster_start_time()";
 /// The action of the two statements below, for error messages.
 pub(crate) const ANNOUNCING: &str = "take the relay's advisory lock";
 
-/// The columns that early takeover needs in a table of leases, and in the table of relays.
-pub(crate) const LEASE_COLUMNS: &[&str] = &["server_started", "window_epoch", "window_until"];
-pub(crate) const RELAY_COLUMNS: &[&str] = &["server_started"];
-
-/// Selects no row if `table` lacks one of the columns, or if the role may not call the functions. `table` is quoted.
-pub(crate) fn is_supported_sql(table: &str, columns: &[&str]) -> String {
-    let table = literal(table);
-    let names = columns.join("', '");
-    let count = columns.len();
-
+/// Selects a row if the role may call the functions that early takeover needs.
+pub(crate) fn is_supported_sql() -> String {
     format!(
         "SELECT 1
-         FROM pg_catalog.pg_attribute
-         WHERE attrelid = pg_catalog.to_regclass({table}) AND attname IN ('{names}')
-         HAVING count(*) = {count}
-           AND has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE')
+         WHERE has_function_privilege('pg_catalog.pg_advisory_lock_shared(int, int)', 'EXECUTE')
            AND has_function_privilege('pg_catalog.pg_try_advisory_xact_lock(int, int)', 'EXECUTE')
            AND has_function_privilege('{SERVER_STARTED}', 'EXECUTE')"
     )
@@ -52,14 +41,9 @@ pub(crate) fn lock_sql(relay: &str) -> String {
 
 /// Takes the relay's lock if early takeover is supported, and returns whether it is. On a shared session it is not,
 /// because the lock would outlive the relay.
-pub(crate) async fn announce(
-    session: &Session,
-    table: &str,
-    columns: &[&str],
-    relay: &str,
-) -> Result<bool, SourceError> {
+pub(crate) async fn announce(session: &Session, relay: &str) -> Result<bool, SourceError> {
     let announced = async {
-        if session.is_shared() || session.query_typed(&is_supported_sql(table, columns), &[]).await?.is_empty() {
+        if session.is_shared() || session.query_typed(&is_supported_sql(), &[]).await?.is_empty() {
             return Ok(false);
         }
         session.batch_execute(&lock_sql(relay)).await.map(|()| true)
@@ -108,26 +92,22 @@ pub(crate) fn may_shorten_sql(row: &LeaseRow<'_>, standby: &str) -> String {
     is_gone_sql(&condition, holder)
 }
 
-/// An SQL expression for the [`Takeover`] of the lease row with the alias `l`. It reads the columns of early takeover
-/// through JSON, because an older table lacks them. A holder that has its lock but no send window is about to store
-/// one.
-/// It yields NULL for a holder that has neither a window nor its lock.
+/// An SQL expression for the [`Takeover`] of the lease row with the alias `l`. A holder that has its lock but no send
+/// window is about to store one. The expression yields NULL for a holder that has neither.
 pub(crate) fn takeover_sql(row: &LeaseRow<'_>) -> String {
-    let columns = LEASE_COLUMNS.join(",");
     let blames_no_event = blames_no_event_sql(row.in_flight);
     let holder = row.holder;
 
     format!(
         "(SELECT CASE
-            WHEN NOT jsonb_exists_all(j, '{{{columns}}}') THEN 'old_schema'
-            WHEN (j->>'window_epoch')::bigint IS DISTINCT FROM l.epoch THEN CASE WHEN is_locked THEN 'connected' END
-            WHEN (j->>'server_started')::timestamptz <> {SERVER_STARTED} THEN 'other_server'
+            WHEN l.window_epoch IS DISTINCT FROM l.epoch THEN CASE WHEN is_locked THEN 'connected' END
+            WHEN l.server_started <> {SERVER_STARTED} THEN 'other_server'
             WHEN NOT {blames_no_event} THEN 'isolating'
             WHEN is_locked THEN 'connected'
             ELSE 'disconnected'
           END
           FROM (
-            SELECT to_jsonb(l) AS j, EXISTS (
+            SELECT EXISTS (
               SELECT FROM pg_catalog.pg_locks
               WHERE locktype = 'advisory'
                 AND classid = {LOCK_CLASS}
@@ -143,7 +123,6 @@ pub(crate) fn takeover(text: Option<&str>) -> Takeover {
     match text {
         Some("connected") => Takeover::Connected,
         Some("disconnected") => Takeover::Disconnected,
-        Some("old_schema") => Takeover::OldSchema,
         Some("other_server") => Takeover::OtherServer,
         Some("isolating") => Takeover::Isolating,
         _ => Takeover::Unannounced,

@@ -63,13 +63,14 @@ impl StreamSql<'_> {
         );
 
         let conditions = [
-            is_served,
-            &is_paused,
-            &is_halted,
-            &format!("{has_unread} OR {has_due} OR {has_unblocked}"),
-            &format!("{has_scheduled} OR {has_ordered}"),
+            ("is_served", is_served),
+            ("is_paused", &is_paused),
+            ("is_halted", &is_halted),
+            ("has_ready_event", &format!("{has_unread} OR {has_due} OR {has_unblocked}")),
+            ("has_held_event", &format!("{has_scheduled} OR {has_ordered}")),
         ];
-        format!("SELECT {}", conditions.map(|condition| dialect.flag(condition)).join(", "))
+        let columns = conditions.map(|(name, condition)| format!("{} AS {name}", dialect.flag(condition)));
+        format!("SELECT {}", columns.join(", "))
     }
 
     /// A condition: one of the stream's held rows, `h`, meets `condition`.
@@ -108,11 +109,11 @@ impl Probed {
         let mut probed = Probed::default();
 
         for row in rows {
-            let is_served = row.flag(0)?;
-            let is_paused = row.flag(1)?;
-            let is_halted = row.flag(2)?;
-            let has_ready_event = row.flag(3)?;
-            let has_held_event = row.flag(4)?;
+            let is_served = row.flag("is_served")?;
+            let is_paused = row.flag("is_paused")?;
+            let is_halted = row.flag("is_halted")?;
+            let has_ready_event = row.flag("has_ready_event")?;
+            let has_held_event = row.flag("has_held_event")?;
 
             let has_work = has_ready_event && !is_paused && !is_halted;
             probed.has_work |= has_work;

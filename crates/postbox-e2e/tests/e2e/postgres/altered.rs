@@ -8,7 +8,6 @@
 use crate::monitoring::not_ready;
 use crate::support::harness::{Running, payloads, refused, until};
 use crate::support::site::{Server, Site};
-use crate::upgrade::install_version_1;
 
 const COLUMNS: &str = "aggregate_type, aggregate_id, event_type, payload";
 const RESTART: &str = "DELETE FROM postbox.outbox; ALTER TABLE postbox.outbox ALTER id RESTART";
@@ -201,16 +200,13 @@ fn added_partitions() {
     refused(&outbox.folder, &["detach partitions that postbox did not create"]);
 }
 
-/// Version 1 has no write guard, so the rows are committed, and the repair has to find them.
+/// Without the trigger `guard`, the rows are committed, and the repair has to find them.
 #[test]
-fn changed_defaults_on_version_1() {
+fn changed_defaults_without_the_guard() {
     // The relay would read neither row: the cursor is past transaction 5, and no cursor reads bin -1, `outbox_kept`.
     for default in ["txid SET DEFAULT '5'", "bin SET DEFAULT -1"] {
-        let outbox = Site::new(Server::Postgres);
-        install_version_1(&outbox.database);
-        outbox.folder.ok(&["migrate", "queue"]);
-
-        let change = format!("ALTER TABLE postbox.outbox ALTER {default}; {}", insert(101, 110));
+        let outbox = Site::migrated(Server::Postgres);
+        let change = format!("ALTER TABLE postbox.outbox DISABLE TRIGGER guard, ALTER {default}; {}", insert(101, 110));
         stops_until_repaired(outbox, &change, 110, "default of outbox.txid or outbox.bin");
     }
 }

@@ -284,17 +284,6 @@ fn a_role_without_advisory_locks_still_relays() {
     site.assert_explained(false, "pg_advisory_lock_shared");
 }
 
-#[test]
-fn a_lease_without_a_takeover_column_still_relays() {
-    let site = SourceSite::new(Source::Outbox, "");
-    site.sql("ALTER TABLE postbox.lease DROP COLUMN window_until");
-
-    site.publish(1, 1);
-    let relay = site.folder.relay(&[]);
-    assert_eq!(names(&relay, 1), "a1");
-    site.assert_explained(false, "out of date");
-}
-
 /// A pause starts a new lease term on a new connection. The standby must not mistake that reconnection for a crash.
 #[test]
 fn pausing_a_table_beside_a_standby_counts_no_crash() {

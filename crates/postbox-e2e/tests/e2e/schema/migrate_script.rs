@@ -114,8 +114,8 @@ fn check_names_the_parts_that_are_outdated() {
     let site = Site::new(Server::Postgres);
     install_version_1(&site.database);
 
-    let report = site.folder.check(3, &["the queue has version 1"]);
-    assert!(ALL_PARTS[1..].iter().all(|part| report.contains(&format!("postbox migrate {part}"))), "{report}");
+    let report = site.folder.check(3, &["the outbox has version 1", "postbox setup"]);
+    assert!(ALL_PARTS[2..].iter().all(|part| report.contains(&format!("postbox migrate {part}"))), "{report}");
 
     assert_eq!(site.folder.ok(&ALL_PARTS).stderr.matches("from version 1").count(), 4);
     site.folder.ok(&["migrate", "queue"]);

@@ -8,6 +8,7 @@
 
 use super::{Layout, Platform, delivered, messages, tenant_of};
 use crate::support::harness::until;
+use crate::upgrade::older_outbox::{OUTDATED, released_script};
 use std::collections::BTreeSet;
 
 on_both_servers! {
@@ -230,4 +231,22 @@ fn mysql_tenants_do_not_share_the_default_schema() {
 
     let events = |tenant| platform.sql_of(tenant, "SELECT count(*) FROM SCHEMA.outbox");
     assert_eq!([events("a"), events("b")], ["1", "0"]);
+}
+
+#[test]
+fn a_tenant_with_an_older_outbox_waits_for_setup() {
+    let platform = Platform::new(Layout::Schemas);
+    platform.add(&["current"]);
+    platform.sql(&released_script("older"));
+    platform.list("older");
+    platform.publish("older", 1);
+
+    let relay = platform.folder.relay(&[]);
+    relay.stderr.wait_for(OUTDATED);
+    platform.publish("current", 2);
+    assert_eq!(delivered(&relay, 1), "current:2");
+
+    platform.folder.ok(&["setup"]);
+    assert_eq!(delivered(&relay, 2), "current:2 older:1");
+    relay.stop();
 }

@@ -35,9 +35,15 @@ impl Scene {
         let timeouts = "[relay]\nsend_timeout = '10m'\ndrain_timeout = '0ms'";
         platform.configure("connections_max = 8", &format!("{timeouts}\n[stream.main]\nsink = 'webhook'\n{webhook}"));
         platform.add(&["slow"]);
-        // Dropping the send window's column turns early takeover off, so that no late renewal on a busy machine cancels the
-        // send.
-        platform.sql_of("slow", "ALTER TABLE SCHEMA.lease DROP COLUMN window_until");
+        // A role that may not take its advisory lock turns early takeover off, so that no late renewal on a busy machine
+        // cancels the send.
+        let database = platform.database("slow");
+        let withhold_lock = format!(
+            "CREATE ROLE {database} IN ROLE postgres;
+             ALTER DATABASE {database} SET role = {database};
+             REVOKE EXECUTE ON FUNCTION pg_advisory_lock_shared(int, int) FROM PUBLIC, postgres"
+        );
+        platform.sql_of("slow", &withhold_lock);
 
         platform.publish("slow", 1);
         let relay = platform.folder.relay(&[]);

@@ -8,6 +8,7 @@ mod database;
 mod deployment;
 mod fixture;
 mod kafka_topic;
+pub(crate) mod older_outbox;
 mod version_2;
 mod version_3;
 mod version_4;
@@ -82,7 +83,7 @@ fn postgres_fixture() -> Site {
 }
 
 /// Each event of the fixture is in its state, and is delivered when and only when it should be.
-fn delivers_the_fixture(outbox: &Site, archive: &str, migrate: bool) {
+fn delivers_the_fixture(outbox: &Site, archive: &str) {
     let folder = &outbox.folder;
     assert_eq!(folder.shell(&format!("cp -r '{FIXTURES}/{archive}' archive")).code, Some(0));
     if outbox.server.is_postgres() {
@@ -98,10 +99,8 @@ fn delivers_the_fixture(outbox: &Site, archive: &str, migrate: bool) {
     // Makes the held events due, whatever today's date is. Event 6 stays delayed until the year 2200.
     let past = if outbox.server.is_postgres() { "'2020-01-01'" } else { "0" };
     outbox.sql(&format!("UPDATE postbox.held SET due_at = {past} WHERE due_at IS NOT NULL AND id <> 6"));
-    if migrate {
-        folder.ok(&ALL_PARTS);
-        folder.ok(&["check"]);
-    }
+    folder.ok(&ALL_PARTS);
+    folder.ok(&["check"]);
 
     // `behind retry` and `behind dead` are waiting. `due` and `not due` are delayed.
     let status = folder.json(&["status", "--json"]);
@@ -132,33 +131,29 @@ const ACCEPTED: &str = "019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b";
 
 #[test]
 fn version_1_data_on_postgresql() {
-    for migrate in [false, true] {
-        let outbox = postgres_fixture();
-        delivers_the_fixture(&outbox, "postgres-archive", migrate);
+    let outbox = postgres_fixture();
+    delivers_the_fixture(&outbox, "postgres-archive");
 
-        // The inbox still reports a duplicate. The fixture's receipt has the key `k1`, the hash `h1` and the response 42.
-        assert_eq!(outbox.number(&format!("SELECT postbox.accept('billing', '{ACCEPTED}')::int")), 0);
-        assert_eq!(outbox.number("SELECT response FROM postbox.begin_request('place', 'k1', 'h1')"), 42);
-    }
+    // The inbox still reports a duplicate. The fixture's receipt has the key `k1`, the hash `h1` and the response 42.
+    assert_eq!(outbox.number(&format!("SELECT postbox.accept('billing', '{ACCEPTED}')::int")), 0);
+    assert_eq!(outbox.number("SELECT response FROM postbox.begin_request('place', 'k1', 'h1')"), 42);
 }
 
 #[test]
 fn version_1_data_on_sqlite() {
-    for migrate in [false, true] {
-        let outbox = Site::new(Server::Sqlite);
-        assert_eq!(outbox.folder.shell(&format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db")).code, Some(0));
-        // SQLite stores these times in milliseconds. Refreshing them keeps the rows from expiring during the test.
-        outbox.sql(
-            "UPDATE postbox.inbox SET accepted_at = unixepoch() * 1000;
-             UPDATE postbox.request SET created_at = unixepoch() * 1000",
-        );
-        delivers_the_fixture(&outbox, "sqlite-archive", migrate);
+    let outbox = Site::new(Server::Sqlite);
+    assert_eq!(outbox.folder.shell(&format!("zcat '{FIXTURES}/sqlite.db.gz' > postbox.db")).code, Some(0));
+    // SQLite stores these times in milliseconds. Refreshing them keeps the rows from expiring during the test.
+    outbox.sql(
+        "UPDATE postbox.inbox SET accepted_at = unixepoch() * 1000;
+         UPDATE postbox.request SET created_at = unixepoch() * 1000",
+    );
+    delivers_the_fixture(&outbox, "sqlite-archive");
 
-        let mut file = rusqlite::Connection::open(outbox.folder.file("postbox.db")).unwrap();
-        let tx = file.transaction().unwrap();
-        assert!(!postbox::rusqlite::Inbox::new("billing").accept(&tx, ACCEPTED.parse().unwrap()).unwrap());
-        assert_eq!(postbox::rusqlite::Receipt::new("place", "k1", "h1").begin(&tx).unwrap().as_deref(), Some("42"));
-    }
+    let mut file = rusqlite::Connection::open(outbox.folder.file("postbox.db")).unwrap();
+    let tx = file.transaction().unwrap();
+    assert!(!postbox::rusqlite::Inbox::new("billing").accept(&tx, ACCEPTED.parse().unwrap()).unwrap());
+    assert_eq!(postbox::rusqlite::Receipt::new("place", "k1", "h1").begin(&tx).unwrap().as_deref(), Some("42"));
 }
 
 #[test]
@@ -166,8 +161,8 @@ fn migrating_under_load_loses_nothing() {
     let Site { folder, database, .. } = Site::new(Server::Postgres);
     install_version_1(&database);
     folder.ok(&["migrate", "queue"]);
-    assert!(folder.ok(&["check"]).stdout.contains("needs schema version 2"));
-    let relay = folder.leading_relay();
+    let relay = folder.relay(&[]);
+    relay.stderr.wait_for(older_outbox::OUTDATED);
     let writer = Writer::begin(Postgres::shared(PgVersion::installed()).port(), &database);
 
     // An open transaction makes the migration give up instead of blocking the other writers.
@@ -183,8 +178,7 @@ fn migrating_under_load_loses_nothing() {
 
     writer.assert_all_delivered(&[&relay.stdout]);
     relay.stdout.wait_for("slow");
-    assert!(!folder.ok(&["check"]).stdout.contains("needs schema version"));
-    assert_eq!(relay.stderr.text().matches("lease acquired").count(), 1, "the relay was interrupted");
+    folder.ok(&["check"]);
 }
 
 fn a_checksum_mismatch_is_reported(outbox: &Site) {

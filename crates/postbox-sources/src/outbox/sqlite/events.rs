@@ -7,12 +7,12 @@ use crate::admin::acts::{FINISHED_STATES, Listed, Payload, Record, Selection, Sh
 use crate::admin::{Attempt, Filter, RoutingSample, history, sample};
 use crate::outbox::sqlite::admin::pause;
 use crate::outbox::sqlite::connection::clock;
-use crate::outbox::sqlite::schema::{has_history_and_pauses, with_outbox};
+use crate::outbox::sqlite::schema::with_outbox;
 use crate::outbox::sqlite::selection::{Criteria, Parameters, conditions, state_in, streams};
 use postbox_db::internal::admin::DueTimes;
 use postbox_engine::SourceError;
 use rusqlite::types::ValueRef;
-use rusqlite::{OptionalExtension, Row, params_from_iter};
+use rusqlite::{OptionalExtension, Row, RowIndex, params_from_iter};
 use std::path::Path;
 use uuid::Uuid;
 
@@ -77,7 +77,8 @@ fn search_sql(criteria: Criteria<'_>, streams: &[String], limit: usize, values: 
     let has_state = if states.is_empty() { "true".into() } else { format!("state IN {}", values.add_all(states)) };
     let written_at = rfc3339_sql("o.created_at");
     format!(
-        "SELECT stream, event_id, event_type, aggregate_type, aggregate_id, state, attempts, {written_at}, error
+        "SELECT stream, event_id, event_type, aggregate_type, aggregate_id, state, attempts, error,
+          {written_at} AS written_at
         FROM ({candidates} WHERE {conditions}) o
         WHERE (stream = '' OR stream IN {streams}) AND {has_state}
         ORDER BY o.id DESC, stream
@@ -107,20 +108,20 @@ fn all_events_sql() -> String {
 
 fn listed(row: &Row<'_>) -> rusqlite::Result<Listed> {
     Ok(Listed {
-        stream: row.get(0)?,
-        event_id: row.get(1)?,
-        event_type: text(row, 2)?,
-        aggregate_type: text(row, 3)?,
-        aggregate_id: text(row, 4)?,
-        state: row.get(5)?,
-        attempts: row.get(6)?,
-        written_at: row.get(7)?,
-        error: row.get(8)?,
+        stream: row.get("stream")?,
+        event_id: row.get("event_id")?,
+        event_type: text(row, "event_type")?,
+        aggregate_type: text(row, "aggregate_type")?,
+        aggregate_id: text(row, "aggregate_id")?,
+        state: row.get("state")?,
+        attempts: row.get("attempts")?,
+        written_at: row.get("written_at")?,
+        error: row.get("error")?,
     })
 }
 
 /// Reads a text column, replacing invalid UTF-8.
-pub(super) fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
+pub(super) fn text(row: &Row<'_>, column: impl RowIndex) -> rusqlite::Result<String> {
     Ok(match row.get_ref(column)? {
         ValueRef::Text(bytes) => String::from_utf8_lossy(bytes).into_owned(),
         _ => String::new(),
@@ -128,7 +129,7 @@ pub(super) fn text(row: &Row<'_>, column: usize) -> rusqlite::Result<String> {
 }
 
 /// Like [`text`], for a column that can be NULL.
-pub(super) fn optional_text(row: &Row<'_>, column: usize) -> rusqlite::Result<Option<String>> {
+pub(super) fn optional_text(row: &Row<'_>, column: impl RowIndex) -> rusqlite::Result<Option<String>> {
     if row.get_ref(column)? == ValueRef::Null {
         return Ok(None);
     }
@@ -145,7 +146,7 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
         let written_at = rfc3339_sql("o.created_at");
         let select_event = format!(
             r#"SELECT event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type,
-              headers, destination, {written_at}, payload, payload_binary
+              headers, destination, {written_at} AS written_at, payload, payload_binary
             FROM "postbox_outbox" o
             WHERE event_id = ?1"#
         );
@@ -156,19 +157,19 @@ pub async fn show(path: &Path, schema: &str, event_id: &str) -> Result<Option<Sh
 
 fn shown(row: &Row<'_>) -> rusqlite::Result<Shown> {
     Ok(Shown {
-        event_id: row.get(0)?,
-        event_type: text(row, 1)?,
-        aggregate_type: text(row, 2)?,
-        aggregate_id: text(row, 3)?,
-        aggregate_seq: row.get(4)?,
-        schema_version: row.get(5)?,
-        content_type: text(row, 6)?,
-        headers: text(row, 7)?,
-        destination: optional_text(row, 8)?,
-        written_at: row.get(9)?,
-        payload: match optional_text(row, 10)? {
+        event_id: row.get("event_id")?,
+        event_type: text(row, "event_type")?,
+        aggregate_type: text(row, "aggregate_type")?,
+        aggregate_id: text(row, "aggregate_id")?,
+        aggregate_seq: row.get("aggregate_seq")?,
+        schema_version: row.get("schema_version")?,
+        content_type: text(row, "content_type")?,
+        headers: text(row, "headers")?,
+        destination: optional_text(row, "destination")?,
+        written_at: row.get("written_at")?,
+        payload: match optional_text(row, "payload")? {
             Some(json) => Some(Payload::Json(json)),
-            None => row.get::<_, Option<_>>(11)?.map(Payload::Binary),
+            None => row.get::<_, Option<_>>("payload_binary")?.map(Payload::Binary),
         },
     })
 }
@@ -223,24 +224,20 @@ pub(super) async fn next_attempts(path: &Path, schema: &str, event_id: &str) -> 
 /// The outbox cannot be read.
 pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
     with_outbox(path, schema, "list admin operations", move |database, connection| {
-        // Pauses have a table of their own, which exists from version 2 of the outbox.
-        let pauses = if has_history_and_pauses(database)? {
-            format!("UNION ALL {}", pause::records_sql())
-        } else {
-            String::new()
-        };
+        let pauses = pause::records_sql();
         let at = rfc3339_sql("a.at");
 
         // An operation has one row per batch. The later rows name the first in `request`.
         let select_records = format!(
-            r#"SELECT a.id, {at}, a.verb,
+            r#"SELECT a.id AS id, {at} AS at, a.verb AS verb,
               (SELECT group_concat(stream, ', ')
-               FROM (SELECT DISTINCT stream FROM "postbox_act" b WHERE a.id IN (b.id, b.request) ORDER BY 1)),
-              a.selection,
-              (SELECT sum(b.events) FROM "postbox_act" b WHERE a.id IN (b.id, b.request)),
-              a.who, a.why
+               FROM (SELECT DISTINCT stream FROM "postbox_act" b WHERE a.id IN (b.id, b.request) ORDER BY 1)) AS stream,
+              a.selection AS selection,
+              (SELECT sum(b.events) FROM "postbox_act" b WHERE a.id IN (b.id, b.request)) AS events,
+              a.who AS who, a.why AS why
             FROM "postbox_act" a
             WHERE a.request IS NULL
+            UNION ALL
             {pauses}
             ORDER BY 1 DESC
             LIMIT {limit}"#
@@ -254,14 +251,14 @@ pub async fn records(path: &Path, schema: &str, limit: usize) -> Result<Vec<Reco
 /// Reads a row of [`records`] or of [`pause::records_sql`].
 pub(super) fn record(row: &Row<'_>) -> rusqlite::Result<Record> {
     Ok(Record {
-        id: row.get(0)?,
-        at: row.get(1)?,
-        verb: row.get(2)?,
-        stream: row.get(3)?,
-        selection: row.get(4)?,
-        events: row.get(5)?,
-        who: row.get(6)?,
-        why: row.get(7)?,
+        id: row.get("id")?,
+        at: row.get("at")?,
+        verb: row.get("verb")?,
+        stream: row.get("stream")?,
+        selection: row.get("selection")?,
+        events: row.get("events")?,
+        who: row.get("who")?,
+        why: row.get("why")?,
     })
 }
 
@@ -269,11 +266,6 @@ pub(super) fn record(row: &Row<'_>) -> rusqlite::Result<Record> {
 pub(super) async fn attempts(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
     let event_id = event_id.to_owned();
     with_outbox(path, schema, "read the event's attempts", move |database, connection| {
-        // The column `history` exists from version 2 of the outbox.
-        if !has_history_and_pauses(database)? {
-            return Ok(Vec::new());
-        }
-
         let select_histories = r#"SELECT h.stream, h.history
             FROM "postbox_outbox" o
             CROSS JOIN "postbox_lease" l

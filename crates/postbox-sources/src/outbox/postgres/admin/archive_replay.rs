@@ -320,7 +320,10 @@ impl ArchiveReplay<'_> {
         let owns_id = self.owns_id_sql();
         let discarded = self.discarded_sql();
         let select_events = format!(
-            "SELECT r.id, r.line->>'aggregate_type', r.line->>'aggregate_id', 'published'
+            "SELECT r.id,
+               r.line->>'aggregate_type' AS aggregate_type,
+               r.line->>'aggregate_id' AS aggregate_id,
+               'published' AS state
              FROM recalled r
              WHERE r.id > $1 AND r.id <= $2
                AND {owns_id}

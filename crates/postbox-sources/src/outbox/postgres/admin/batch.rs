@@ -97,10 +97,10 @@ impl ReplayEvent {
     /// Reads the columns `id`, `aggregate_type`, `aggregate_id` and `state`.
     pub(super) fn from_row(row: &Row) -> ReplayEvent {
         ReplayEvent {
-            id: row.get(0),
-            aggregate_type: lossy_text(row, 1),
-            aggregate_id: lossy_text(row, 2),
-            state: row.get(3),
+            id: row.get("id"),
+            aggregate_type: lossy_text(row, "aggregate_type"),
+            aggregate_id: lossy_text(row, "aggregate_id"),
+            state: row.get("state"),
         }
     }
 

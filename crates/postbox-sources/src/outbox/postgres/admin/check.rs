@@ -74,27 +74,22 @@ async fn check_versions(session: &Session, schema: &str, findings: &mut Vec<Find
         };
         findings.extend(catalog::damage(session, schema, part, version).await?.finding());
 
-        // Versions count from 1, and 0 means that the part is not installed. The queue's own checks report an older queue.
+        // Versions count from 1, and 0 means that the part is not installed. Other checks report an older outbox or queue.
         let newest = part.steps.len() as i32;
-        if (1..newest).contains(&version) && part.name != "queue" {
-            findings.push(upgrade_advice(part, version));
+        if (1..newest).contains(&version) && !["outbox", "queue"].contains(&part.name) {
+            findings.push(upgrade_advice(part));
         }
     }
     Ok(())
 }
 
-/// An older version still works, so the finding passes.
-fn upgrade_advice(part: &Part, version: i32) -> Finding {
+/// An application's calls still work on the older version, so the finding passes.
+fn upgrade_advice(part: &Part) -> Finding {
     let name = part.name;
     let newest = part.steps.len();
-    let what = match name {
-        "outbox" => format!("outbox: version {newest} is needed for {}", missing_features(version)),
-        _ => format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"),
-    };
 
-    let stops_running_relays = part.steps.iter().any(|step| step.compatible_from() > version);
-    let first = if stops_running_relays { "upgrade all relays, then run: " } else { "" };
-    Finding { remedy: Some(format!("{first}postbox migrate {name}")), ..good(what) }
+    good(format!("{name}: passing ids of any type and jsonb to its functions needs version {newest}"))
+        .with_remedy(format!("postbox migrate {name}"))
 }
 
 /// Compares the configured retention with the one that `postbox migrate` stored in the schema.
@@ -132,31 +127,8 @@ async fn check_notifications(session: &Session) -> Result<Finding, SourceError> 
     Ok(good(what.into()))
 }
 
-/// What an outbox of this version cannot do.
-fn missing_features(version: i32) -> String {
-    let features = [
-        (3, "passing ids of any type and jsonb to its functions"),
-        (4, "pausing, the history of attempts"),
-        (5, "early takeover"),
-        (6, "remembering a stream's sink"),
-        (7, "the setting commit_order"),
-        (8, "cheaper writes"),
-        (9, "writers that do not wait for each other's commits"),
-        (10, "rebuilds that publish no event twice"),
-    ];
-
-    let missing = features.into_iter().filter(|(added_in, _)| version < *added_in);
-    Vec::from_iter(missing.map(|(_, feature)| feature)).join(", ")
-}
-
 /// Reports what puts new events at risk. Relays keep running, because stopping them would protect nothing.
 async fn check_protection(session: &Session, schema: &str, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
-    if migrate::version(session, schema).await? < 2 {
-        let what = "rejecting rows with an explicit txid or bin, which are never published, needs schema version 2";
-        findings
-            .push(Finding::warning(what.into()).with_remedy("upgrade all relays, then run: postbox migrate".into()));
-    }
-
     let doing = "inspect the outbox table";
     let repair = || Some("postbox repair".to_owned());
     // The trigger `guard` rejects rows that no relay would read: those whose writer set its own transaction id (`txid`)
@@ -206,9 +178,12 @@ async fn check_requirements(
         return Ok(None);
     }
 
-    migrate::require(&session, schema).await?;
+    migrate::require_installed(&session, schema).await?;
     let version = migrate::verified_version(&session, schema, &POSTGRES[0]).await?;
-    findings.push(good(format!("schema {schema}: version {version}")));
+    findings.push(match migrate::require_current(schema, version) {
+        Ok(()) => good(format!("schema {schema}: version {version}")),
+        Err(error) => bad(error.message, None),
+    });
 
     findings.push(check_privileges(&session, schema, &role).await?);
     findings.push(check_cursor(&session, schema).await?);
@@ -224,11 +199,18 @@ struct Server {
 }
 
 async fn describe_server(session: &Session) -> Result<Server, SourceError> {
-    let describe =
-        "SELECT current_setting('server_version'), current_database()::text, current_user::text, pg_is_in_recovery()";
+    let describe = "SELECT current_setting('server_version') AS version,
+          current_database()::text AS database,
+          current_user::text AS role,
+          pg_is_in_recovery() AS is_standby";
     let row =
         with_timeout(STATEMENT_TIMEOUT, "read the server version and role", session.query_one(describe, &[])).await?;
-    Ok(Server { version: row.get(0), database: row.get(1), role: row.get(2), is_standby: row.get(3) })
+    Ok(Server {
+        version: row.get("version"),
+        database: row.get("database"),
+        role: row.get("role"),
+        is_standby: row.get("is_standby"),
+    })
 }
 
 async fn is_read_only(session: &Session) -> Result<bool, SourceError> {

@@ -8,10 +8,9 @@ use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, with_timeout};
 
 pub(super) async fn read(pool: &Pool, stream: &str) -> Result<StoredDestinations, SourceError> {
     let schema = quote(&pool.schema);
-    // `to_jsonb` also works on a version without the column.
     let select = format!(
-        "SELECT fields ? 'destinations', coalesce(fields ->> 'destinations', '')
-         FROM {schema}.lease l, to_jsonb(l) AS fields
+        "SELECT coalesce(destinations, '')
+         FROM {schema}.lease
          WHERE stream = $1 AND shard = 0"
     );
 
@@ -19,11 +18,7 @@ pub(super) async fn read(pool: &Pool, stream: &str) -> Result<StoredDestinations
     let rows = with_timeout(STATEMENT_TIMEOUT, "read the destinations", session.query(&select, &[&stream])).await?;
     pool.give_back(session);
 
-    Ok(match rows.first() {
-        None => StoredDestinations::Absent,
-        Some(row) if row.get(0) => StoredDestinations::Found(row.get(1)),
-        Some(_) => StoredDestinations::OldSchema,
-    })
+    Ok(rows.first().map_or(StoredDestinations::Absent, |row| StoredDestinations::Found(row.get(0))))
 }
 
 /// Skips a locked row, because waiting would hold up the relay whose connection this borrows.

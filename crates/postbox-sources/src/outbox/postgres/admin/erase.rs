@@ -95,14 +95,19 @@ async fn read_setup(admin: &AdminSession) -> Result<Setup, SourceError> {
     let outbox = literal(&format!("{schema}.outbox"));
     let inbox_dead = literal(&format!("{schema}.inbox_dead"));
     let describe = format!(
-        "SELECT current_database() || '.' || {schema_name},
-           EXISTS (SELECT FROM {schema}.lease WHERE archives),
-           has_table_privilege({outbox}, 'DELETE'),
-           to_regclass({inbox_dead}) IS NOT NULL"
+        "SELECT current_database() || '.' || {schema_name} AS file_prefix,
+           EXISTS (SELECT FROM {schema}.lease WHERE archives) AS relay_archives,
+           has_table_privilege({outbox}, 'DELETE') AS may_delete,
+           to_regclass({inbox_dead}) IS NOT NULL AS has_inbox"
     );
 
     let row = admin.one(ACTION, &describe, &Parameters::default()).await?;
-    Ok(Setup { file_prefix: row.get(0), relay_archives: row.get(1), may_delete: row.get(2), has_inbox: row.get(3) })
+    Ok(Setup {
+        file_prefix: row.get("file_prefix"),
+        relay_archives: row.get("relay_archives"),
+        may_delete: row.get("may_delete"),
+        has_inbox: row.get("has_inbox"),
+    })
 }
 
 /// SQL condition: an outbox row or a held row belongs to the aggregate.

@@ -22,7 +22,7 @@ pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, S
     let written_at = rfc3339("created_at");
     let read_event = format!(
         "SELECT event_id::text, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
-           content_type, headers::text, destination, {written_at}, payload::text, payload_binary
+           content_type, headers::text, destination, {written_at} AS written_at, payload::text, payload_binary
          FROM {schema}.outbox
          WHERE event_id = $1::text::uuid
          ORDER BY id DESC
@@ -36,19 +36,19 @@ pub(crate) async fn show(pool: &Pool, event_id: &str) -> Result<Option<Shown>, S
 
 fn shown(row: &Row) -> Shown {
     Shown {
-        event_id: row.get(0),
-        event_type: lossy_text(row, 1),
-        aggregate_type: lossy_text(row, 2),
-        aggregate_id: lossy_text(row, 3),
-        aggregate_seq: row.get(4),
-        schema_version: row.get(5),
-        content_type: lossy_text(row, 6),
-        headers: lossy_text(row, 7),
-        destination: optional_lossy_text(row, 8),
-        written_at: row.get(9),
-        payload: match optional_lossy_text(row, 10) {
+        event_id: row.get("event_id"),
+        event_type: lossy_text(row, "event_type"),
+        aggregate_type: lossy_text(row, "aggregate_type"),
+        aggregate_id: lossy_text(row, "aggregate_id"),
+        aggregate_seq: row.get("aggregate_seq"),
+        schema_version: row.get("schema_version"),
+        content_type: lossy_text(row, "content_type"),
+        headers: lossy_text(row, "headers"),
+        destination: optional_lossy_text(row, "destination"),
+        written_at: row.get("written_at"),
+        payload: match optional_lossy_text(row, "payload") {
             Some(json) => Some(Payload::Json(json)),
-            None => row.get::<_, Option<_>>(11).map(Payload::Binary),
+            None => row.get::<_, Option<_>>("payload_binary").map(Payload::Binary),
         },
     }
 }
@@ -106,12 +106,12 @@ pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, So
     let schema = quote(&pool.schema);
     let at = rfc3339("a.at");
     let list_operations = format!(
-        "SELECT a.id, {at}, a.verb,
+        "SELECT a.id, {at} AS at, a.verb,
            (SELECT string_agg(DISTINCT b.stream, ', ' ORDER BY b.stream)
             FROM {schema}.act b
-            WHERE b.id = a.id OR b.request = a.id),
+            WHERE b.id = a.id OR b.request = a.id) AS stream,
            a.selection,
-           a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {schema}.act WHERE request = a.id),
+           a.events + (SELECT coalesce(sum(events), 0)::bigint FROM {schema}.act WHERE request = a.id) AS events,
            a.who, a.why
          FROM {schema}.act a
          WHERE a.request IS NULL AND a.stream <> '{REMOVALS}'
@@ -124,22 +124,21 @@ pub(crate) async fn records(pool: &Pool, limit: usize) -> Result<Vec<Record>, So
     Ok(rows.iter().map(record).collect())
 }
 
-/// Reads a row of the log of admin operations, whose columns are in the order of the fields.
+/// Reads a row of the log of admin operations.
 pub(super) fn record(row: &Row) -> Record {
     Record {
-        id: row.get(0),
-        at: row.get(1),
-        verb: row.get(2),
-        stream: row.get(3),
-        selection: row.get(4),
-        events: row.get(5),
-        who: row.get(6),
-        why: row.get(7),
+        id: row.get("id"),
+        at: row.get("at"),
+        verb: row.get("verb"),
+        stream: row.get("stream"),
+        selection: row.get("selection"),
+        events: row.get("events"),
+        who: row.get("who"),
+        why: row.get("why"),
     }
 }
 
-/// The failures of an event and of its replays. `replay >= 0` leaves out the held row of its dead letter. Reading
-/// `history` through `to_jsonb` also works before schema version 4, which added that column.
+/// The failures of an event and of its replays. `replay >= 0` leaves out the held row of its dead letter.
 pub(super) async fn attempts(pool: &Pool, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
     let session = pool.verified().await?;
 
@@ -149,7 +148,7 @@ pub(super) async fn attempts(pool: &Pool, event_id: &str) -> Result<Vec<Attempt>
          FROM {schema}.outbox o
          CROSS JOIN (SELECT DISTINCT stream FROM {schema}.lease) l
          CROSS JOIN LATERAL (
-           SELECT to_jsonb(h) ->> 'history' AS history
+           SELECT h.history
            FROM {schema}.held h
            WHERE h.stream = l.stream AND h.id = o.id AND h.replay >= 0
            OFFSET 0

@@ -11,13 +11,10 @@ use super::session::rfc3339;
 use crate::admin::{Pause, PauseChange};
 use crate::outbox::postgres::state::lease;
 use postbox::schema::quote;
-use postbox_db::internal::postgres::migrate;
 use postbox_engine::SourceError;
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, refused, with_timeout};
 use postbox_postgres::internal::session::Session;
 
-/// The first schema version in which the table `act` accepts the verbs `pause` and `resume`.
-const VERSION_MIN: i32 = 4;
 const ACTION: &str = "pause or resume the stream";
 
 /// The streams that are paused now.
@@ -32,7 +29,7 @@ async fn pauses(session: &Session, schema: &str) -> Result<Vec<Pause>, SourceErr
     let schema = quote(schema);
     let at = rfc3339("at");
     let newest_changes = format!(
-        "SELECT DISTINCT ON (stream) id, {at}, verb, stream, selection, events, who, why
+        "SELECT DISTINCT ON (stream) id, {at} AS at, verb, stream, selection, events, who, why
          FROM {schema}.act
          WHERE verb IN ('pause', 'resume')
          ORDER BY stream, id DESC"
@@ -46,11 +43,6 @@ async fn pauses(session: &Session, schema: &str) -> Result<Vec<Pause>, SourceErr
 /// closes, which rolls the transaction back.
 pub(super) async fn set(pool: &Pool, change: &PauseChange) -> Result<Option<i64>, SourceError> {
     let session = pool.verified().await?;
-    if change.pauses && migrate::version(&session, &pool.schema).await? < VERSION_MIN {
-        return Err(refused(format!(
-            "pausing needs version {VERSION_MIN} of the outbox; hint: upgrade all relays, then run `postbox migrate`"
-        )));
-    }
 
     let schema = quote(&pool.schema);
     let stream = &change.stream;

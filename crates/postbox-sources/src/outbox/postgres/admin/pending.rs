@@ -16,12 +16,12 @@ pub(super) struct PendingEvent {
 }
 
 impl PendingEvent {
-    /// Reads the columns `id`, `aggregate_type` and `aggregate_id`, starting at the index `first`.
-    pub(super) fn from_row(row: &Row, first: usize) -> PendingEvent {
+    /// Reads the columns `id`, `aggregate_type` and `aggregate_id`.
+    pub(super) fn from_row(row: &Row) -> PendingEvent {
         PendingEvent {
-            id: row.get(first),
-            aggregate_type: lossy_text(row, first + 1),
-            aggregate_id: lossy_text(row, first + 2),
+            id: row.get("id"),
+            aggregate_type: lossy_text(row, "aggregate_type"),
+            aggregate_id: lossy_text(row, "aggregate_id"),
         }
     }
 

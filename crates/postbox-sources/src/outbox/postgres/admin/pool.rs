@@ -68,6 +68,17 @@ impl Pool {
         Ok(session)
     }
 
+    /// Like `borrow`, for a query that precedes the migration and works on every version of the outbox.
+    pub(super) async fn borrow_on_any_version(&self) -> Result<Arc<Session>, SourceError> {
+        if let Some(session) = self.relay_session() {
+            return Ok(session);
+        }
+
+        let session = self.connection().await?;
+        migrate::require_installed(&session, &self.schema).await?;
+        Ok(Arc::new(session))
+    }
+
     /// Keeps a connection from `borrow` only if the next poll will need it: it is this pool's own (`Role::Admin`), and
     /// no relay's connection can be borrowed instead.
     pub(super) fn give_back(&self, session: Arc<Session>) {

@@ -10,7 +10,7 @@ use super::pending::{PendingEvent, hold_pending};
 use super::pool::Pool;
 use crate::outbox::postgres::state::identity::{self, Identity, Verdict, current_identity};
 use postbox::schema::quote;
-use postbox_db::internal::postgres::{commit_order, exposure, migrate, partitions};
+use postbox_db::internal::postgres::{commit_order, exposure, partitions};
 use postbox_engine::SourceError;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_postgres::internal::error::{STATEMENT_TIMEOUT, failed, refused, with_timeout};
@@ -263,7 +263,7 @@ impl Rebase<'_> {
         let schema = &self.schema;
         let revoke = format!(
             "UPDATE {schema}.lease
-             SET epoch = epoch + 1, owner = NULL, until = NULL, error = NULL"
+             SET epoch = epoch + 1, owner = NULL, until = NULL, error = NULL, retention_error = NULL"
         );
         self.run("revoke the leases", &revoke).await.map(drop)
     }
@@ -286,10 +286,8 @@ impl Rebase<'_> {
         // This redefines `bin()`, the default of that column. It derives the generation from the number of partitions,
         // so it must follow the attachments.
         script += &partitions::set_retention_sql(self.name, retention);
-        // Version 2 added the trigger `guard`. Reinstalling it makes it reject writes to the old generation.
-        if migrate::version(self.tx.client(), self.name).await? >= 2 {
-            script += &format!("SELECT {schema}.install_guard()");
-        }
+        // Reinstalling the trigger `guard` makes it reject writes to the old generation.
+        script += &format!("SELECT {schema}.install_guard()");
 
         self.tx.batch_execute(&script).await.map_err(|e| failed("create the new partitions", e))
     }
@@ -416,8 +414,8 @@ impl Rebase<'_> {
 
         let mut by_stream: Vec<Missed> = Vec::new();
         for row in &rows {
-            let stream: String = row.get(0);
-            let event = PendingEvent::from_row(row, 1);
+            let stream: String = row.get("stream");
+            let event = PendingEvent::from_row(row);
             match by_stream.last_mut() {
                 Some(last) if last.stream == stream => last.events.push(event),
                 _ => by_stream.push(Missed { stream, events: vec![event] }),

@@ -355,7 +355,7 @@ impl Reshard<'_> {
         );
 
         let rows = tx.query(&find_pending, &[&self.stream]).await.map_err(|e| failed("read the pending events", e))?;
-        Ok(rows.iter().map(|row| PendingEvent::from_row(row, 0)).collect())
+        Ok(rows.iter().map(PendingEvent::from_row).collect())
     }
 
     /// Moves the held events to their new shards. Done and discarded rows keep their shard: nothing reads it, and a

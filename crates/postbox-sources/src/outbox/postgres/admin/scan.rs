@@ -37,12 +37,12 @@ pub(super) async fn scan(
     Ok(scanned)
 }
 
-/// Column 6 is the time of the write, in microseconds since the Unix epoch. A writer can set any `created_at`,
+/// `written_at` is the time of the write, in microseconds since the Unix epoch. A writer can set any `created_at`,
 /// so the time is clamped between the epoch and now.
 fn list_events_sql(states: &str) -> String {
     format!(
-        "SELECT state, uuid_send(event_id), aggregate_type, aggregate_id, event_type, destination,
-           (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint, id
+        "SELECT id, state, uuid_send(event_id) AS event_id, aggregate_type, aggregate_id, event_type, destination,
+           (extract(epoch FROM greatest(least(created_at, now()), 'epoch')) * 1000000)::bigint AS written_at
          FROM ({states}) e
          ORDER BY id"
     )
@@ -50,21 +50,21 @@ fn list_events_sql(states: &str) -> String {
 
 /// Visits a row of `list_events_sql` if its event is published, and otherwise counts it.
 fn visit_row(row: &Row, scanned: &mut Scanned, visit: Visit<'_>) {
-    let state: &str = row.get(0);
+    let state: &str = row.get("state");
     // This call also counts an event in any other state, in `scanned`.
     if !scanned.count_unless_published(state) {
         return;
     }
 
     let event = Event::new(&EventParts {
-        id: row.get(7),
-        event_id: row.get::<_, &[u8]>(1).try_into().expect("a UUID has 16 bytes"),
-        aggregate_type: &lossy_text(row, 2),
-        aggregate_id: &lossy_text(row, 3),
-        event_type: &lossy_text(row, 4),
-        destination: optional_lossy_text(row, 5).as_deref(),
+        id: row.get("id"),
+        event_id: row.get::<_, &[u8]>("event_id").try_into().expect("a UUID has 16 bytes"),
+        aggregate_type: &lossy_text(row, "aggregate_type"),
+        aggregate_id: &lossy_text(row, "aggregate_id"),
+        event_type: &lossy_text(row, "event_type"),
+        destination: optional_lossy_text(row, "destination").as_deref(),
         ..EventParts::default()
     });
-    let written_at: i64 = row.get(6);
+    let written_at: i64 = row.get("written_at");
     visit(&event, Some(written_at));
 }

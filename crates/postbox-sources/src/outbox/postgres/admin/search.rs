@@ -19,15 +19,15 @@ const LISTED: &str =
 
 fn listed(row: &Row) -> Listed {
     Listed {
-        stream: row.get(0),
-        event_id: row.get(1),
-        event_type: lossy_text(row, 2),
-        aggregate_type: lossy_text(row, 3),
-        aggregate_id: lossy_text(row, 4),
-        state: row.get(5),
-        attempts: row.get::<_, i32>(6).unsigned_abs(),
-        written_at: row.get(7),
-        error: row.get(8),
+        stream: row.get("stream"),
+        event_id: row.get("event_id"),
+        event_type: lossy_text(row, "event_type"),
+        aggregate_type: lossy_text(row, "aggregate_type"),
+        aggregate_id: lossy_text(row, "aggregate_id"),
+        state: row.get("state"),
+        attempts: row.get::<_, i32>("attempts").unsigned_abs(),
+        written_at: row.get("written_at"),
+        error: row.get("error"),
     }
 }
 

@@ -5,7 +5,6 @@ use super::session::rfc3339;
 use crate::admin::{Activity, StreamActivity, StreamStatus, Trace};
 use crate::outbox::postgres::state::identity::verify_identity;
 use crate::outbox::postgres::state::lease::LEASE_ROW;
-use crate::shared::crashes::LeaseError;
 use crate::shared::presence::{takeover, takeover_sql};
 use postbox::schema::quote;
 use postbox_db::internal::admin::leases::{HeldLease, LeaseReport};
@@ -59,21 +58,21 @@ pub(super) async fn lease_errors(pool: &Pool) -> Result<Vec<LeaseReport>, Source
     let session = pool.for_polling().await?;
 
     let schema = quote(&pool.schema);
-    let has_delivery_error = LeaseError::Delivery.predicate();
-    // The last column is `is_failed_start`: the relay that stored the error gave up the lease within the last minute.
+    // In a failed start, the relay that stored the error gave up the lease within the last minute.
     let read_errors = format!(
-        "SELECT stream, shard, error, (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE
+        "SELECT stream, shard, error,
+           (owner IS NULL AND until > clock_timestamp() - interval '1 minute') IS TRUE AS is_failed_start
          FROM {schema}.lease
-         WHERE {has_delivery_error}"
+         WHERE error IS NOT NULL"
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "read the leases", session.query(&read_errors, &[])).await?;
     pool.release(session);
 
     let report = |row: &Row| LeaseReport {
-        stream: row.get(0),
-        shard: row.get(1),
-        error: row.get(2),
-        is_failed_start: row.get(3),
+        stream: row.get("stream"),
+        shard: row.get("shard"),
+        error: row.get("error"),
+        is_failed_start: row.get("is_failed_start"),
     };
     Ok(rows.iter().map(report).collect())
 }
@@ -87,9 +86,9 @@ pub(super) async fn held_leases(pool: &Pool) -> Result<Vec<HeldLease>, SourceErr
     let takeover_state = takeover_sql(&LEASE_ROW);
     let read_leases = format!(
         "SELECT stream, shard,
-           extract(epoch FROM until - now())::float8,
-           extract(epoch FROM lasts)::float8,
-           {takeover_state}
+           extract(epoch FROM until - now())::float8 AS remaining,
+           extract(epoch FROM lasts)::float8 AS duration,
+           {takeover_state} AS takeover
          FROM {schema}.lease l
          WHERE owner IS NOT NULL AND until > now()"
     );
@@ -98,11 +97,11 @@ pub(super) async fn held_leases(pool: &Pool) -> Result<Vec<HeldLease>, SourceErr
 
     let seconds = |value: Option<f64>| Duration::try_from_secs_f64(value.unwrap_or_default()).unwrap_or_default();
     let lease = |row: &Row| HeldLease {
-        stream: row.get(0),
-        shard: row.get(1),
-        remaining: seconds(row.get(2)),
-        duration: seconds(row.get(3)),
-        takeover: takeover(row.get(4)),
+        stream: row.get("stream"),
+        shard: row.get("shard"),
+        remaining: seconds(row.get("remaining")),
+        duration: seconds(row.get("duration")),
+        takeover: takeover(row.get("takeover")),
     };
     Ok(rows.iter().map(lease).collect())
 }
@@ -112,44 +111,44 @@ async fn streams(session: &Session, schema: &str) -> Result<(Vec<StreamStatus>, 
     let schema = quote(schema);
     let read_status = format!(
         "SELECT stream, shard, owner, pending, pending_is_estimate, retry, waiting, delayed, dead, last_error, replay,
-           extract(epoch FROM oldest_unpublished)::float8,
-           extract(epoch FROM oldest_held)::float8,
-           extract(epoch FROM oldest_dead)::float8,
-           extract(epoch FROM last_settled)::float8,
-           extract(epoch FROM oldest_bin)::float8,
-           extract(epoch FROM oldest_pending)::float8,
-           ({READ_ONLY_SQL}) = 'off'
+           extract(epoch FROM oldest_unpublished)::float8 AS oldest_unpublished,
+           extract(epoch FROM oldest_held)::float8 AS oldest_held,
+           extract(epoch FROM oldest_dead)::float8 AS oldest_dead,
+           extract(epoch FROM last_settled)::float8 AS last_settled,
+           extract(epoch FROM oldest_bin)::float8 AS oldest_bin,
+           extract(epoch FROM oldest_pending)::float8 AS oldest_pending,
+           ({READ_ONLY_SQL}) = 'off' AS is_writable
          FROM {schema}.lag
-         ORDER BY 1, 2"
+         ORDER BY stream, shard"
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "read the status", session.query(&read_status, &[])).await?;
 
     let streams = rows.iter().map(stream_status).collect();
-    let is_writable = rows.iter().all(|row| row.get(17));
+    let is_writable = rows.iter().all(|row| row.get("is_writable"));
     Ok((streams, is_writable))
 }
 
 fn stream_status(row: &Row) -> StreamStatus {
-    let count = |column: usize| row.get::<_, i64>(column).max(0) as u64;
-    let age = |column: usize| row.get::<_, Option<f64>>(column).map(|s| Duration::from_secs_f64(s.max(0.0)));
+    let count = |column: &str| row.get::<_, i64>(column).max(0) as u64;
+    let age = |column: &str| row.get::<_, Option<f64>>(column).map(|s| Duration::from_secs_f64(s.max(0.0)));
     StreamStatus {
-        stream: row.get(0),
-        shard: row.get(1),
-        owner: row.get(2),
-        pending: count(3),
-        pending_is_estimate: row.get(4),
-        retry: count(5),
-        waiting: count(6),
-        delayed: count(7),
-        dead: count(8),
-        last_error: row.get(9),
-        replay: count(10),
-        oldest_unpublished: age(11),
-        oldest_held: age(12),
-        oldest_dead: age(13),
-        last_settled: age(14),
-        oldest_bin: age(15),
-        oldest_pending: age(16),
+        stream: row.get("stream"),
+        shard: row.get("shard"),
+        owner: row.get("owner"),
+        pending: count("pending"),
+        pending_is_estimate: row.get("pending_is_estimate"),
+        retry: count("retry"),
+        waiting: count("waiting"),
+        delayed: count("delayed"),
+        dead: count("dead"),
+        last_error: row.get("last_error"),
+        replay: count("replay"),
+        oldest_unpublished: age("oldest_unpublished"),
+        oldest_held: age("oldest_held"),
+        oldest_dead: age("oldest_dead"),
+        last_settled: age("last_settled"),
+        oldest_bin: age("oldest_bin"),
+        oldest_pending: age("oldest_pending"),
     }
 }
 
@@ -162,22 +161,25 @@ pub(crate) async fn trace(pool: &Pool, event_id: &str) -> Result<Vec<Trace>, Sou
     let sent_at = rfc3339("sent_at");
     let published_at = rfc3339("published_at");
     let read_trace = format!(
-        "SELECT coalesce(stream, ''), state, {written_at}, {sent_at}, {published_at}, relay, attempts, error, operator
+        "SELECT coalesce(stream, '') AS stream, state, relay, attempts, error, operator,
+           {written_at} AS written_at,
+           {sent_at} AS sent_at,
+           {published_at} AS published_at
          FROM {schema}.trace($1::text::uuid)"
     );
     let rows = with_timeout(STATEMENT_TIMEOUT, "trace the event", session.query(&read_trace, &[&event_id])).await?;
     pool.release(session);
 
     let trace = |row: &Row| Trace {
-        stream: row.get(0),
-        state: row.get(1),
-        written_at: row.get(2),
-        sent_at: row.get(3),
-        published_at: row.get(4),
-        relay: row.get(5),
-        attempts: row.get::<_, i32>(6).unsigned_abs(),
-        error: row.get(7),
-        operator: row.get(8),
+        stream: row.get("stream"),
+        state: row.get("state"),
+        written_at: row.get("written_at"),
+        sent_at: row.get("sent_at"),
+        published_at: row.get("published_at"),
+        relay: row.get("relay"),
+        attempts: row.get::<_, i32>("attempts").unsigned_abs(),
+        error: row.get("error"),
+        operator: row.get("operator"),
     };
     Ok(rows.iter().map(trace).collect())
 }
@@ -208,7 +210,7 @@ pub(super) async fn activity(pool: &Pool, position: Option<i64>) -> Result<Activ
     let rows = with_timeout(STATEMENT_TIMEOUT, doing, session.query(&read_activity, &[&position])).await?;
     pool.release(session);
 
-    Ok(Activity::new(rows[0].get(0), rows.iter().filter_map(stream_activity).collect()))
+    Ok(Activity::new(rows[0].get("seq"), rows.iter().filter_map(stream_activity).collect()))
 }
 
 /// Returns at least one row, so that the caller learns the newest position even if no stream has moved. Only the newest
@@ -228,13 +230,13 @@ fn activity_sql(schema: &str) -> String {
          FROM newest
          LEFT JOIN (
            SELECT stream,
-             sum(events)::bigint,
+             sum(events)::bigint AS events,
              avg(CASE WHEN age <= 50 THEN (
                SELECT greatest(extract(epoch FROM at - o.created_at), 0)::float8
                FROM {schema}.outbox o
                WHERE o.id = max_id
                LIMIT 1
-             ) END)
+             ) END) AS latency
            FROM moves
            GROUP BY stream
          ) m ON true"
@@ -243,13 +245,14 @@ fn activity_sql(schema: &str) -> String {
 
 /// `None` for the row that only carries the position.
 fn stream_activity(row: &Row) -> Option<StreamActivity> {
-    let stream = row.get::<_, Option<String>>(1)?;
-    let events: i64 = row.get(2);
-    let latency: Option<f64> = row.get(3);
+    let stream = row.get::<_, Option<String>>("stream")?;
+    let events: i64 = row.get("events");
+    let latency: Option<f64> = row.get("latency");
     Some(StreamActivity::new(stream, events.unsigned_abs(), latency.map(Duration::from_secs_f64)))
 }
 
-/// Whether the stream has run with a configured sink, which the column `named` records.
+/// Whether the stream has run with a configured sink, which the column `named` records. `postbox run --setup` asks
+/// before it migrates.
 pub(super) async fn has_sink(pool: &Pool, stream: &str) -> Result<bool, SourceError> {
     let schema = quote(&pool.schema);
     let find_sink = format!(
@@ -258,7 +261,7 @@ pub(super) async fn has_sink(pool: &Pool, stream: &str) -> Result<bool, SourceEr
          WHERE stream = $1 AND named"
     );
 
-    let session = pool.borrow().await?;
+    let session = pool.borrow_on_any_version().await?;
     let rows =
         with_timeout(STATEMENT_TIMEOUT, "read the stream's lease", session.query(&find_sink, &[&stream])).await?;
     pool.give_back(session);

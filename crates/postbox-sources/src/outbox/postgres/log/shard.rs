@@ -15,7 +15,7 @@ use crate::outbox::postgres::state::identity::Identity;
 use crate::outbox::postgres::state::lease::{self, LeaseSql};
 use crate::outbox::postgres::state::settle::{self, LeaseTerm};
 use crate::outbox::stream::ReadOptions;
-use crate::shared::crashes::{self, LeaseError};
+use crate::shared::crashes;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceErrorKind,
     SourceMeter,
@@ -135,16 +135,18 @@ impl PostgresLog {
         held::Shard { stream: &self.options.stream, shard: self.options.shard }
     }
 
-    /// The error to store in the lease row. A delivery error takes precedence over a retention error.
-    fn lease_error(&self, session: &Session) -> Option<String> {
-        let last_error = lock(&self.last_error).clone();
-        let error = last_error.or_else(|| self.meter.retention_trouble());
+    /// The value for the lease's column `error`.
+    fn delivery_error(&self, session: &Session) -> Option<String> {
+        lock(&self.last_error).as_deref().map(|text| session.escape_for_storage(text).into_owned())
+    }
 
-        error.map(|text| session.escape_for_storage(&text).into_owned())
+    /// The value for the lease's column `retention_error`.
+    fn retention_error(&self, session: &Session) -> Option<String> {
+        self.meter.retention_trouble().map(|text| session.escape_for_storage(&text).into_owned())
     }
 
     /// Extends the lease and, if `window` is given, the send window. Returns the lease's duration and the number of the
-    /// stream's newest admin operation. It also stores the current error in the lease row, and gives the meter the
+    /// stream's newest admin operation. It also stores the current errors in the lease row, and gives the meter the
     /// database's time.
     ///
     /// The send window is a shorter deadline after which this relay has no send in flight. A standby that takes over
@@ -157,14 +159,16 @@ impl PostgresLog {
 
         let stream = &*options.stream;
         let ttl = options.ttl.as_secs_f64();
-        let last_error = self.lease_error(settler);
+        let delivery_error = self.delivery_error(settler);
+        let retention_error = self.retention_error(settler);
         let window = window.map(|window| window.as_secs_f64());
-        let parameters: [&(dyn ToSql + Sync); 6] = [&stream, &options.shard, epoch, &ttl, &last_error, &window];
+        let parameters: [&(dyn ToSql + Sync); 7] =
+            [&stream, &options.shard, epoch, &ttl, &delivery_error, &retention_error, &window];
 
-        // The plain statement lacks the sixth parameter, the send window.
+        // The plain statement lacks the last parameter, the send window.
         let renew = match &statements.renew_with_window {
             Some(statement) if window.is_some() => settler.client.query_opt(statement, &parameters),
-            _ => settler.client.query_opt(&statements.renew, &parameters[..5]),
+            _ => settler.client.query_opt(&statements.renew, &parameters[..6]),
         };
         let renewed = with_timeout(options.ttl, "renew the lease", renew).await.map_err(|mut error| {
             if settler.is_closed() {
@@ -183,9 +187,15 @@ impl PostgresLog {
 
     async fn release_lease(&self, settler: &Session, epoch: i64) -> Result<(), SourceError> {
         let stream = &*self.options.stream;
-        let last_error = self.lease_error(settler);
-        let parameters: [(&(dyn ToSql + Sync), Type); 4] =
-            [(&stream, Type::TEXT), (&self.options.shard, Type::INT2), (&epoch, Type::INT8), (&last_error, Type::TEXT)];
+        let delivery_error = self.delivery_error(settler);
+        let retention_error = self.retention_error(settler);
+        let parameters: [(&(dyn ToSql + Sync), Type); 5] = [
+            (&stream, Type::TEXT),
+            (&self.options.shard, Type::INT2),
+            (&epoch, Type::INT8),
+            (&delivery_error, Type::TEXT),
+            (&retention_error, Type::TEXT),
+        ];
 
         let release = settler.execute_typed(&self.lease_sql.release, &parameters);
         with_timeout(self.options.ttl, "release the lease", release).await.map(drop)
@@ -217,7 +227,7 @@ impl Log for PostgresLog {
     }
 
     fn trouble(&self, what: Option<&str>) {
-        *lock(&self.last_error) = what.map(|text| LeaseError::Delivery.encode(text));
+        *lock(&self.last_error) = what.map(str::to_owned);
     }
 
     fn meter(&self) -> Arc<SourceMeter> {
@@ -236,8 +246,8 @@ impl Log for PostgresLog {
 
         let stream = &*self.options.stream;
         let event = event.map(crashes::format_id);
-        let last_error = self.lease_error(settler);
-        let parameters: [&(dyn ToSql + Sync); 5] = [&stream, &self.options.shard, epoch, &event, &last_error];
+        let delivery_error = self.delivery_error(settler);
+        let parameters: [&(dyn ToSql + Sync); 5] = [&stream, &self.options.shard, epoch, &event, &delivery_error];
 
         let update = settler.execute(&self.lease_sql.suspect, &parameters);
         let updated = with_timeout(self.options.ttl, "record the in-flight event", update).await?;

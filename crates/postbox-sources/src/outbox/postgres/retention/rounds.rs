@@ -10,7 +10,6 @@
 use super::removals;
 use super::task::{BUSY_INTERVAL, RetentionTask};
 use crate::outbox::postgres::options::PostgresOptions;
-use crate::shared::crashes::LeaseError;
 use postbox_db::internal::postgres::partitions;
 use postbox_engine::failpoint::{self, Failpoint};
 use postbox_engine::internal::{is_retention_deferred, note_retention_done};
@@ -98,14 +97,14 @@ async fn start(
 fn report(meter: &SourceMeter, error: Option<&SourceError>, other_relay_archives: bool) {
     // While another relay has the archive lock, a round without an error proves nothing, so the earlier error stays.
     let now = match error {
-        Some(error) => Some(LeaseError::Retention.encode(&error.message)),
+        Some(error) => Some(error.message.clone()),
         None if other_relay_archives => meter.retention_trouble(),
         None => None,
     };
 
     let before = meter.retention_is(now.clone());
     match &now {
-        Some(what) if now != before => tracing::warn!("{what}"),
+        Some(what) if now != before => tracing::warn!("retention: {what}"),
         None if before.is_some() => tracing::info!("retention resumed"),
         _ => {}
     }

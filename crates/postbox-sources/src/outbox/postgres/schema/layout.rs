@@ -106,14 +106,14 @@ pub(crate) async fn inspect(client: &Client, schema: &str) -> Result<(i16, Vec<D
     let row =
         with_timeout(STATEMENT_TIMEOUT, "inspect the outbox table", client.query_typed_one(&inspect, &[])).await?;
 
-    let generation: i16 = row.get(0);
-    let current_bin: Option<i16> = row.get(1);
-    let detached_partition: Option<String> = row.get(2);
-    let has_changed_defaults: bool = row.get(3);
-    let cache: i64 = row.get(4);
-    let increment: i64 = row.get(5);
-    let has_changed_slot: bool = row.get(6);
-    let changed_columns: Option<String> = row.get(7);
+    let generation: i16 = row.get("generation");
+    let current_bin: Option<i16> = row.get("current_bin");
+    let detached_partition: Option<String> = row.get("detached_partition");
+    let has_changed_defaults: bool = row.get("has_changed_defaults");
+    let cache: i64 = row.get("cache");
+    let increment: i64 = row.get("increment");
+    let has_changed_slot: bool = row.get("has_changed_slot");
+    let changed_columns: Option<String> = row.get("changed_columns");
 
     let defects = [
         detached_partition.map(Defect::Partition),
@@ -126,7 +126,7 @@ pub(crate) async fn inspect(client: &Client, schema: &str) -> Result<(i16, Vec<D
     Ok((generation, defects.into_iter().flatten().collect()))
 }
 
-/// Selects the facts from which [`inspect`] derives the defects, in the order of its bindings.
+/// Selects the facts from which [`inspect`] derives the defects.
 ///
 /// The generation follows from the number of partitions: six for each generation, and `outbox_kept`, which the division
 /// drops. `slot()` is compared with its original formula on four sample aggregates.
@@ -139,27 +139,27 @@ fn inspect_sql(schema: &str) -> String {
 
     format!(
         "SELECT
-           (SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = {outbox}),
-           {name}.bin(),
-           (SELECT min(name) FROM ({detached}) u),
+           (SELECT (count(*) / 6 - 1)::smallint FROM pg_inherits WHERE inhparent = {outbox}) AS generation,
+           {name}.bin() AS current_bin,
+           (SELECT min(name) FROM ({detached}) u) AS detached_partition,
            (SELECT count(*) <> 2
             FROM pg_attrdef d
             JOIN pg_attribute a ON (a.attrelid, a.attnum) = (d.adrelid, d.adnum)
             WHERE d.adrelid = {outbox}
               AND (a.attname::text, pg_get_expr(d.adbin, d.adrelid))
-                IN (('txid', 'pg_current_xact_id()'), ('bin', {bin_function}::text))),
-           seqcache,
-           seqincrement,
+                IN (('txid', 'pg_current_xact_id()'), ('bin', {bin_function}::text))) AS has_changed_defaults,
+           seqcache AS cache,
+           seqincrement AS increment,
            EXISTS (
              SELECT FROM generate_series(1, 4) n
              WHERE {name}.slot('a', n::text) IS DISTINCT FROM hashtextextended('a/' || n, 0) & 255
-           ),
+           ) AS has_changed_slot,
            (SELECT string_agg(name || ' ' || type, ', ')
             FROM (VALUES {COLUMNS}) c (name, type)
             WHERE NOT EXISTS (
               SELECT FROM pg_attribute
               WHERE attrelid = {outbox} AND attname = name AND atttypid = type::regtype
-            ))
+            )) AS changed_columns
          FROM pg_sequence
          WHERE seqrelid = {sequence}"
     )
@@ -223,9 +223,9 @@ pub(crate) fn unlogged_partitions_sql(schema: &str) -> String {
     )
 }
 
-/// Selects whether the trigger of schema version 2 should protect the outbox and does not. That trigger is named
-/// `guard`, and is unrelated to `Layout::guard`. In `tgenabled`, 'O' and 'A' are the modes in which a trigger fires in
-/// ordinary sessions.
+/// Selects whether the trigger `guard` should protect the outbox and does not. `check` and `repair` also work on version
+/// 1, which lacks it. The trigger is unrelated to `Layout::guard`. In `tgenabled`, 'O' and 'A' are the modes in which a
+/// trigger fires in ordinary sessions.
 pub(crate) fn guard_missing_sql(schema: &str) -> String {
     let outbox = regclass(schema, "outbox");
     let schema = quote(schema);

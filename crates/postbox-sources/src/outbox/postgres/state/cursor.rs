@@ -44,12 +44,12 @@ pub(crate) async fn load(settler: &Session, options: &PostgresOptions) -> Result
     let Some(row) = row else { return Ok(None) };
 
     let mark = Mark {
-        since: row.get::<_, Option<&str>>(0).expect("since is not null").into(),
-        until: row.get::<_, Option<&str>>(1).map(Arc::from),
-        last_id: row.get(2),
-        sequence_value: row.get(3),
+        since: row.get::<_, Option<&str>>("since").expect("since is not null").into(),
+        until: row.get::<_, Option<&str>>("until").map(Arc::from),
+        last_id: row.get("last_id"),
+        sequence_value: row.get("id_floor"),
     };
-    let max_id = row.get(4);
+    let max_id = row.get("max_id");
     Ok(Some((mark, max_id)))
 }
 

@@ -42,8 +42,8 @@ pub(crate) fn bounds_sql(schema: &str, generation: i16, shard: i16, shards: i16)
         "SELECT
            coalesce(p.floor, (SELECT id - 1 FROM {live_events} AND id > 0 ORDER BY id LIMIT 1), 0),
            ({greatest_id}),
-           ({first_reuse})::text,
-           nullif(r.stop, pg_snapshot_xmax(w.until))::text
+           ({first_reuse})::text AS reusing_txid,
+           nullif(r.stop, pg_snapshot_xmax(w.until))::text AS continue_at
          FROM (
            SELECT $2::text::pg_snapshot AS since,
              coalesce(nullif($3::text, '')::pg_snapshot, pg_current_snapshot()) AS until,
@@ -225,19 +225,19 @@ pub(crate) async fn first_reuse(client: &Client, schema: &str) -> Result<Option<
 
     let mut found = Vec::new();
     for cursor in with_timeout(STATEMENT_TIMEOUT, action, client.query(&list_cursors, &[])).await? {
-        let stream: &str = cursor.get(0);
-        let since: &str = cursor.get(1);
-        let generation = cursor.get(2);
-        let shard = cursor.get(3);
-        let shards = cursor.get(4);
+        let stream: &str = cursor.get("stream");
+        let since: &str = cursor.get("since");
+        let generation = cursor.get("generation");
+        let shard = cursor.get("shard");
+        let shards = cursor.get("shards");
 
         let check_range = bounds_sql(schema, generation, shard, shards);
         let mut next = Some("0".to_owned());
         while let Some(from) = next {
             let parameters: [&(dyn ToSql + Sync); 5] = [&stream, &since, &"", &"", &from];
             let row = with_timeout(STATEMENT_TIMEOUT, action, client.query_one(&check_range, &parameters)).await?;
-            let reusing_txid: Option<&str> = row.get(2);
-            let continue_at = row.get(3);
+            let reusing_txid: Option<&str> = row.get("reusing_txid");
+            let continue_at = row.get("continue_at");
 
             if let Some(txid) = reusing_txid.and_then(|txid| txid.parse::<u64>().ok()) {
                 found.push(txid);

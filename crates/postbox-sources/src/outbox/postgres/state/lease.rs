@@ -118,13 +118,8 @@ pub(crate) async fn acquire(
     let acquired =
         with_timeout(options.ttl, "acquire the lease", session.query_typed_opt(&sql.acquire, &parameters)).await?;
     if let Some(row) = acquired {
-        let epoch = row.get(0);
-        let crashed_relays = row.get(1);
-        let suspect = row.get(2);
-        let crashes_alone = row.get(3);
-
-        let crashes = crashes::from_columns(crashed_relays, suspect, crashes_alone);
-        return Ok(Acquisition::Acquired { epoch, crashes });
+        let crashes = crashes::from_columns(row.get("crashes"), row.get("suspect"), row.get("alone"));
+        return Ok(Acquisition::Acquired { epoch: row.get("epoch"), crashes });
     }
 
     let parameters: [&(dyn ToSql + Sync); 2] = [&stream, &options.shard];
@@ -184,7 +179,7 @@ pub(crate) async fn require_same_server(
     require_own_backend(session, backend_pid, settler_pid)
 }
 
-/// Whether an operator has paused the stream. This is never the case on a schema that cannot record a pause.
+/// Whether an operator has paused the stream.
 pub(crate) async fn is_paused(session: &Session, schema: &str, stream: &str) -> Result<bool, SourceError> {
     let schema = quote(schema);
     let last_is_pause = format!(
@@ -228,7 +223,7 @@ impl LeaseSql {
     pub(crate) fn new(schema: &str) -> LeaseSql {
         let schema = quote(schema);
         let may_shorten = may_shorten_sql(&LEASE_ROW, "$3");
-        let extend_window = extend_window_sql("clock_timestamp() + make_interval(secs => $6)");
+        let extend_window = extend_window_sql("clock_timestamp() + make_interval(secs => $7)");
         let set_in_flight = set_in_flight_sql("$4::text", "$5::text");
 
         LeaseSql {
@@ -259,7 +254,7 @@ impl LeaseSql {
             ),
             release: format!(
                 "UPDATE {schema}.lease
-                 SET until = NULL, owner = NULL, error = $4
+                 SET until = NULL, owner = NULL, error = $4, retention_error = $5
                  WHERE stream = $1 AND shard = $2 AND epoch = $3"
             ),
             give_up: format!(
@@ -372,7 +367,7 @@ fn acquire_sql(schema: &str) -> String {
 fn renew_sql(schema: &str, extend_window: &str) -> String {
     format!(
         "UPDATE {schema}.lease
-         SET until = clock_timestamp() + make_interval(secs => $4), error = $5{extend_window}
+         SET until = clock_timestamp() + make_interval(secs => $4), error = $5, retention_error = $6{extend_window}
          WHERE stream = $1 AND shard = $2 AND epoch = $3 AND until > clock_timestamp()
          RETURNING {NOW_US}, acts"
     )

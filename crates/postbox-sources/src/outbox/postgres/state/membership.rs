@@ -142,14 +142,11 @@ impl Membership {
         self.check_shard_count(stored_shards)?;
         archiving::announce(state_session, options).await?;
 
-        let schema = quote(&options.schema);
-        let table = format!("{schema}.relay");
-        let owner = &self.connections.owner;
         // `announce` takes this relay's advisory lock, if early takeover is supported. The server releases the lock
         // with the connection, which tells the other relays that this one has disconnected.
-        let is_announced = presence::announce(state_session, &table, presence::RELAY_COLUMNS, owner).await?;
+        let is_announced = presence::announce(state_session, &self.connections.owner).await?;
 
-        let heartbeat = heartbeat_sql(&schema, is_announced);
+        let heartbeat = heartbeat_sql(&quote(&options.schema), is_announced);
         let statement = with_timeout(options.ttl, "prepare the heartbeat", state_session.prepare(&heartbeat)).await?;
         *self.verified() = Some((Arc::downgrade(state_session), statement.clone()));
         Ok(statement)

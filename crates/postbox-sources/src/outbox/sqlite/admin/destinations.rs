@@ -1,23 +1,15 @@
 //! Keeps the document with a stream's destinations in its lease row.
 
-use crate::outbox::sqlite::schema::{recorded_version, with_outbox};
-use postbox::schema::SQLITE;
+use crate::outbox::sqlite::schema::with_outbox;
 use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_engine::SourceError;
 use rusqlite::{OptionalExtension, Row};
 use std::path::Path;
 
-/// The version of the outbox that added the column.
-const VERSION_MIN: i64 = 3;
-
 pub(super) async fn read(path: &Path, schema: &str, stream: &str) -> Result<StoredDestinations, SourceError> {
     let stream = stream.to_owned();
 
     with_outbox(path, schema, "read the destinations", move |database, connection| {
-        if recorded_version(database, &SQLITE[0])? < VERSION_MIN {
-            return Ok(StoredDestinations::OldSchema);
-        }
-
         let select = r#"SELECT coalesce(destinations, '')
             FROM "postbox_lease"
             WHERE stream = ?1"#;

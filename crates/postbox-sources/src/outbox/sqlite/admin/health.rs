@@ -4,7 +4,7 @@ use crate::admin::Finding;
 use crate::outbox::sqlite::admin::streams::check_cursors;
 use crate::outbox::sqlite::connection::Database;
 use crate::outbox::sqlite::connection::error::Failure;
-use crate::outbox::sqlite::schema::{VERSION, missing, require_intact};
+use crate::outbox::sqlite::schema::{missing, require_current, require_intact};
 use postbox::schema::SQLITE;
 use postbox_db::internal::definition::Kind;
 use postbox_db::internal::ledger;
@@ -43,14 +43,10 @@ fn check_database(database: &Database, connection: &Connection, findings: &mut V
         findings.push(bad(format!("{shown}: the outbox does not exist"), Some("postbox migrate")));
         return Ok(());
     }
-    findings.push(good(format!("tables {schema}_*: version {version}")));
-    if version < VERSION {
-        let also = if version < 2 { "pausing, the history of attempts and " } else { "" };
-        findings.push(Finding {
-            remedy: Some("upgrade all relays, then run: postbox migrate".into()),
-            ..good(format!("outbox: version {VERSION} is needed for {also}remembering a stream's sink"))
-        });
-    }
+    findings.push(match require_current(&database.path, version) {
+        Ok(()) => good(format!("tables {schema}_*: version {version}")),
+        Err(error) => bad(error.message, None),
+    });
 
     let mode: String = connection.query_row("PRAGMA journal_mode", [], |row| row.get(0))?;
     findings.push(if mode == "wal" {

@@ -23,21 +23,28 @@ pub use reports::{status, trace};
 pub use streams::rebase;
 
 use crate::outbox::sqlite::connection::error::refused;
-use crate::outbox::sqlite::schema::with_outbox;
+use crate::outbox::sqlite::schema::open_any_version;
 use postbox_engine::SourceError;
 use rusqlite::{Transaction, TransactionBehavior};
 use std::path::Path;
 
-/// Writes one event in its own transaction. The event is durable when the call returns.
+/// Writes one event in its own transaction. The event is durable when the call returns. An outbox that needs a
+/// migration accepts it too.
 pub async fn publish(path: &Path, schema: &str, event: &postbox::Event) -> Result<(), SourceError> {
     let outbox = postbox::rusqlite::Outbox::new(schema);
     let event = event.clone();
+    let path = path.to_owned();
+    let schema = schema.to_owned();
 
-    with_outbox(path, schema, "write the event", move |_, connection| {
-        connection.pragma_update(None, "synchronous", "FULL")?;
-        let tx = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
-        outbox.publish(&tx, &event).map_err(|e| refused(e.to_string()).caused_by(e))?;
-        Ok(tx.commit()?)
-    })
-    .await
+    let task = tokio::task::spawn_blocking(move || {
+        let database = open_any_version(&path, &schema)?.0;
+
+        database.run("write the event", |connection| {
+            connection.pragma_update(None, "synchronous", "FULL")?;
+            let tx = Transaction::new_unchecked(connection, TransactionBehavior::Immediate)?;
+            outbox.publish(&tx, &event).map_err(|e| refused(e.to_string()).caused_by(e))?;
+            Ok(tx.commit()?)
+        })
+    });
+    task.await.expect("the SQLite admin task panicked")
 }

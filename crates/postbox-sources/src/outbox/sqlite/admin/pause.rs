@@ -1,13 +1,13 @@
 //! Pauses and resumes streams. Like any admin operation, the change raises the `acts` of the stream's lease.
 //!
 //! `acts` is the number of the stream's newest admin operation. A relay that sees a new number at a lease renewal reads
-//! whether it is paused. `has_history_and_pauses` is true from version 2 of the outbox, which added `postbox_pause`.
+//! whether it is paused.
 
 use crate::admin::{Pause, PauseChange};
 use crate::outbox::sqlite::connection::Database;
-use crate::outbox::sqlite::connection::error::{Failure, refused};
+use crate::outbox::sqlite::connection::error::Failure;
 use crate::outbox::sqlite::events::{record, rfc3339_sql};
-use crate::outbox::sqlite::schema::{has_history_and_pauses, with_outbox};
+use crate::outbox::sqlite::schema::with_outbox;
 use crate::outbox::sqlite::selection::streams;
 use postbox_db::internal::admin::pause::PAUSE;
 use postbox_engine::SourceError;
@@ -15,12 +15,8 @@ use rusqlite::TransactionBehavior::Immediate;
 use rusqlite::{Connection, OptionalExtension, Transaction, params};
 use std::path::Path;
 
-/// Whether an operator has paused the stream. This is never the case in a file that cannot record a pause.
+/// Whether an operator has paused the stream.
 pub(crate) fn is_paused(database: &Database, connection: &Connection, stream: &str) -> Result<bool, Failure> {
-    if !has_history_and_pauses(database)? {
-        return Ok(false);
-    }
-
     let select_last_verb = database.sql(
         r#"SELECT verb
         FROM "postbox_pause"
@@ -33,11 +29,10 @@ pub(crate) fn is_paused(database: &Database, connection: &Connection, stream: &s
 }
 
 /// A query for all pauses and resumptions, with the columns that [`record`] reads.
-/// A pause has no selection and changes no events, hence `''` and 0.
 pub(crate) fn records_sql() -> String {
     let at = rfc3339_sql("at");
     format!(
-        r#"SELECT id, {at}, verb, stream, '', 0, who, why
+        r#"SELECT id, {at} AS at, verb, stream, '' AS selection, 0 AS events, who, why
         FROM "postbox_pause""#
     )
 }
@@ -45,10 +40,6 @@ pub(crate) fn records_sql() -> String {
 /// The streams whose newest record is a pause.
 pub(crate) async fn list(path: &Path, schema: &str) -> Result<Vec<Pause>, SourceError> {
     with_outbox(path, schema, "list the paused streams", |database, connection| {
-        if !has_history_and_pauses(database)? {
-            return Ok(Vec::new());
-        }
-
         let records = records_sql();
         let select_newest = format!(
             r#"{records}
@@ -65,11 +56,6 @@ pub(crate) async fn list(path: &Path, schema: &str) -> Result<Vec<Pause>, Source
 pub(crate) async fn set(path: &Path, schema: &str, change: &PauseChange) -> Result<Option<i64>, SourceError> {
     let change = change.clone();
     with_outbox(path, schema, "pause or resume the stream", move |database, connection| {
-        if change.pauses && !has_history_and_pauses(database)? {
-            let problem = "pausing needs version 2 of the outbox; hint: upgrade all relays, then run `postbox migrate`";
-            return Err(refused(problem).into());
-        }
-
         let tx = Transaction::new_unchecked(connection, Immediate)?;
         streams(database, &tx, Some(&change.stream))?; // refuses an unknown stream
         if is_paused(database, &tx, &change.stream)? == change.pauses {

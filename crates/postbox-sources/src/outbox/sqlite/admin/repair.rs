@@ -5,7 +5,7 @@
 use crate::outbox::sqlite::admin::reused_ids;
 use crate::outbox::sqlite::connection::error::{Failure, refused};
 use crate::outbox::sqlite::connection::{Database, prefixed};
-use crate::outbox::sqlite::schema::{has_history_and_pauses, record_existing, recorded_version};
+use crate::outbox::sqlite::schema::{record_existing, recorded_version};
 use postbox::schema::{SQLITE, quote};
 use postbox_db::internal::definition::Product;
 use postbox_db::internal::ledger;
@@ -81,7 +81,8 @@ fn restore_streams(database: &Database, recreated: &[&str]) -> rusqlite::Result<
         connection.execute(&database.sql(restore_sequence), [&database.schema])?;
     }
 
-    if recreated.contains(&"act") && has_history_and_pauses(database)? {
+    // Version 1 of the outbox has no pauses.
+    if recreated.contains(&"act") && exists(connection, &format!("{}_pause", database.schema))? {
         // Pauses share their numbers with this table, and the newest pause must keep the highest.
         let restore_sequence = r#"INSERT INTO sqlite_sequence
             SELECT ?1 || '_act', coalesce(max(id), 0)

@@ -4,7 +4,6 @@ use crate::admin::{Activity, StreamActivity, StreamStatus, Trace};
 use crate::outbox::sqlite::connection::error::Failure;
 use crate::outbox::sqlite::connection::{Database, clock, millis};
 use crate::outbox::sqlite::schema::with_outbox;
-use crate::shared::crashes::LeaseError;
 use postbox_db::internal::admin::leases::LeaseReport;
 use postbox_engine::SourceError;
 use rusqlite::{Connection, Row, params};
@@ -32,27 +31,27 @@ pub async fn status(path: &Path, schema: &str) -> Result<Vec<StreamStatus>, Sour
 /// Reads a row of the view `postbox_lag`, whose ages are in seconds. `oldest_bin` is about PostgreSQL's partitions, so
 /// it stays empty.
 fn stream_status(row: &Row<'_>) -> rusqlite::Result<StreamStatus> {
-    let age = |column: usize| -> rusqlite::Result<Option<Duration>> {
+    let age = |column: &str| -> rusqlite::Result<Option<Duration>> {
         Ok(row.get::<_, Option<f64>>(column)?.map(|seconds| Duration::from_secs_f64(seconds.max(0.0))))
     };
     Ok(StreamStatus {
-        stream: row.get(0)?,
+        stream: row.get("stream")?,
         shard: 0, // SQLite has one writer, so a stream has one shard
-        owner: row.get(1)?,
-        oldest_unpublished: age(2)?,
-        pending: row.get::<_, i64>(3)?.max(0) as u64,
+        owner: row.get("owner")?,
+        oldest_unpublished: age("oldest_unpublished")?,
+        pending: row.get::<_, i64>("pending")?.max(0) as u64,
         pending_is_estimate: true,
-        retry: row.get::<_, i64>(4)? as u64,
-        waiting: row.get::<_, i64>(5)? as u64,
-        delayed: row.get::<_, i64>(6)? as u64,
-        dead: row.get::<_, i64>(7)? as u64,
-        oldest_held: age(8)?,
-        oldest_dead: age(9)?,
-        last_settled: age(10)?,
+        retry: row.get::<_, i64>("retry")? as u64,
+        waiting: row.get::<_, i64>("waiting")? as u64,
+        delayed: row.get::<_, i64>("delayed")? as u64,
+        dead: row.get::<_, i64>("dead")? as u64,
+        oldest_held: age("oldest_held")?,
+        oldest_dead: age("oldest_dead")?,
+        last_settled: age("last_settled")?,
         oldest_bin: None,
-        last_error: row.get(11)?,
-        replay: row.get::<_, i64>(12)? as u64,
-        oldest_pending: age(13)?,
+        last_error: row.get("last_error")?,
+        replay: row.get::<_, i64>("replay")? as u64,
+        oldest_pending: age("oldest_pending")?,
     })
 }
 
@@ -86,15 +85,15 @@ pub async fn trace(path: &Path, schema: &str, event_id: &str) -> Result<Vec<Trac
             ORDER BY stream, replay"#;
         let from_row = |row: &Row<'_>| {
             Ok(Trace {
-                stream: row.get::<_, Option<String>>(0)?.unwrap_or_default(),
-                state: row.get(1)?,
-                written_at: row.get(2)?,
-                sent_at: row.get(3)?,
-                published_at: row.get(4)?,
-                relay: row.get(5)?,
-                attempts: row.get(6)?,
-                error: row.get(7)?,
-                operator: row.get(8)?,
+                stream: row.get::<_, Option<String>>("stream")?.unwrap_or_default(),
+                state: row.get("state")?,
+                written_at: row.get("written_at")?,
+                sent_at: row.get("sent_at")?,
+                published_at: row.get("published_at")?,
+                relay: row.get("relay")?,
+                attempts: row.get("attempts")?,
+                error: row.get("error")?,
+                operator: row.get("operator")?,
             })
         };
 
@@ -163,17 +162,14 @@ pub(super) async fn activity(path: &Path, schema: &str, position: Option<i64>) -
 /// The delivery errors that relays have stored in their leases.
 pub(super) async fn lease_errors(path: &Path, schema: &str) -> Result<Vec<LeaseReport>, SourceError> {
     with_outbox(path, schema, "read the leases", |database, connection| {
-        let is_delivery_error = LeaseError::Delivery.predicate();
-        let select_errors = format!(
-            r#"SELECT stream, error
+        let select_errors = r#"SELECT stream, error
             FROM "postbox_lease"
-            WHERE {is_delivery_error}"#
-        );
+            WHERE error IS NOT NULL"#;
         let from_row = |row: &Row<'_>| {
             Ok(LeaseReport { stream: row.get(0)?, shard: 0, error: row.get(1)?, is_failed_start: false })
         };
 
-        let mut statement = connection.prepare(&database.sql(&select_errors))?;
+        let mut statement = connection.prepare(&database.sql(select_errors))?;
         Ok(statement.query_map([], from_row)?.collect::<rusqlite::Result<_>>()?)
     })
     .await

@@ -69,7 +69,7 @@ fn read_page(
     let state = state_in(&values.add(stream));
     let is_selected = conditions(Criteria { selection, filter: &Filter::default(), now }, None, &mut values);
     let select_page = format!(
-        r#"SELECT o.id, {state}, event_id, aggregate_type, aggregate_id, event_type, destination, created_at
+        r#"SELECT o.id, {state} AS state, event_id, aggregate_type, aggregate_id, event_type, destination, created_at
         FROM "postbox_outbox" o
         WHERE o.id > {after} AND {is_selected}
         ORDER BY o.id
@@ -81,18 +81,18 @@ fn read_page(
 }
 
 fn event_and_state(row: &Row<'_>) -> rusqlite::Result<(Event, String)> {
-    let destination = optional_text(row, 6)?;
+    let destination = optional_text(row, "destination")?;
     let event = Event::new(&EventParts {
-        id: row.get(0)?,
-        event_id: text(row, 2)?.parse::<Uuid>().unwrap_or_default().into_bytes(),
-        aggregate_type: &text(row, 3)?,
-        aggregate_id: &text(row, 4)?,
-        event_type: &text(row, 5)?,
+        id: row.get("id")?,
+        event_id: text(row, "event_id")?.parse::<Uuid>().unwrap_or_default().into_bytes(),
+        aggregate_type: &text(row, "aggregate_type")?,
+        aggregate_id: &text(row, "aggregate_id")?,
+        event_type: &text(row, "event_type")?,
         destination: destination.as_deref(),
-        created_at: row.get::<_, i64>(7)?.saturating_mul(1_000),
+        created_at: row.get::<_, i64>("created_at")?.saturating_mul(1_000),
         ..EventParts::default()
     });
-    Ok((event, row.get(1)?))
+    Ok((event, row.get("state")?))
 }
 
 /// A consumer's inbox. Its file need not have an outbox.

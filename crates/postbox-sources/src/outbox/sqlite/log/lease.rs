@@ -12,7 +12,7 @@ use crate::outbox::sqlite::log::cursor::{self, event_id_at, highest_id, stored_c
 use crate::outbox::sqlite::log::{held, page};
 use crate::outbox::sqlite::options::Options;
 use crate::outbox::sqlite::retention::{self, Retention};
-use crate::outbox::sqlite::schema::{open_outbox, require_intact};
+use crate::outbox::sqlite::schema::{open_outbox, require_current, require_intact};
 use crate::shared::crashes;
 use postbox::schema::SQLITE;
 use postbox_engine::failpoint::{self, Failpoint};
@@ -151,7 +151,11 @@ impl LeaseTerm {
     }
 
     /// Extends the lease. Returns its duration and the id of the stream's latest admin operation.
-    pub(crate) fn renew(&mut self, last_error: Option<&str>) -> Result<(Duration, i64), SourceError> {
+    pub(crate) fn renew(
+        &mut self,
+        last_error: Option<&str>,
+        retention_error: Option<&str>,
+    ) -> Result<(Duration, i64), SourceError> {
         self.database.check_file()?;
 
         let (renewed, last_operation) = self.database.transact("renew the lease", Immediate, |connection| {
@@ -160,7 +164,7 @@ impl LeaseTerm {
             let now = clock(&self.database, connection)?;
             let lease = Lease { until: Some(now + self.lease.duration_ms), ..self.lease.clone() };
             lease.write(&self.database, connection, &self.options.stream)?;
-            self.write_last_error(connection, last_error)?;
+            self.write_errors(connection, last_error, retention_error)?;
 
             Ok((lease, held::last_operation(&self.database, connection, &self.options.stream)?))
         })?;
@@ -199,19 +203,24 @@ impl LeaseTerm {
             if stored.as_ref() == Some(&self.lease) {
                 let free = Lease { owner: None, until: None, ..self.lease.clone() };
                 free.write(&self.database, connection, &self.options.stream)?;
-                self.write_last_error(connection, last_error)?;
+                self.write_errors(connection, last_error, None)?;
             }
             Ok(())
         })
     }
 
-    fn write_last_error(&self, connection: &Connection, last_error: Option<&str>) -> Result<(), Failure> {
-        let set_error = self.database.sql(
+    fn write_errors(
+        &self,
+        connection: &Connection,
+        delivery: Option<&str>,
+        retention: Option<&str>,
+    ) -> Result<(), Failure> {
+        let set_errors = self.database.sql(
             r#"UPDATE "postbox_lease"
-            SET error = ?2
-            WHERE stream = ?1 AND error IS NOT ?2"#,
+            SET error = ?2, retention_error = ?3
+            WHERE stream = ?1 AND (error, retention_error) IS NOT (?2, ?3)"#,
         );
-        connection.prepare(&set_error)?.execute(params![self.options.stream, last_error])?;
+        connection.prepare(&set_errors)?.execute(params![self.options.stream, delivery, retention])?;
         Ok(())
     }
 
@@ -274,7 +283,8 @@ impl LeaseTerm {
         let schema_version = connection.prepare("PRAGMA schema_version")?.query_row([], |row| row.get(0))?;
         if self.verified_at.get() != Some(schema_version) {
             // The first part of the schema is the outbox.
-            require_intact(&self.database, &SQLITE[0])?;
+            let installed = require_intact(&self.database, &SQLITE[0])?;
+            require_current(&self.database.path, installed)?;
             self.verified_at.set(Some(schema_version));
         }
         Ok(())

@@ -13,7 +13,6 @@ mod worker;
 
 use super::Options;
 use crate::outbox::stream::ReadOptions;
-use crate::shared::crashes::LeaseError;
 use postbox_engine::{
     Changes, ClaimLimit, Crashes, HeldId, HeldPage, HeldQuery, Loaded, Log, LogPage, SourceError, SourceMeter,
 };
@@ -118,8 +117,7 @@ impl Log for SqliteLog {
 
     /// Only remembers the error. The next `renew`, `suspect` or `release` stores it in the lease row.
     fn trouble(&self, error: Option<&str>) {
-        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) =
-            error.map(|text| LeaseError::Delivery.encode(text));
+        *self.last_error.lock().unwrap_or_else(PoisonError::into_inner) = error.map(str::to_owned);
     }
 
     fn meter(&self) -> Arc<SourceMeter> {

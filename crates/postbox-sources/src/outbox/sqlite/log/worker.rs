@@ -146,11 +146,11 @@ impl Worker {
         }))
     }
 
-    /// Extends the lease, and stores `last_error` in it, or else retention's error. Returns the lease's duration and
+    /// Extends the lease, and stores `last_error` and retention's error in it. Returns the lease's duration and
     /// the id of the stream's latest admin operation.
     pub(crate) fn renew(&mut self, last_error: Option<&str>) -> Result<(Duration, i64), SourceError> {
         let retention_error = self.meter.retention_trouble();
-        let renewed = self.term()?.renew(last_error.or(retention_error.as_deref()))?;
+        let renewed = self.term()?.renew(last_error, retention_error.as_deref())?;
 
         let started = tokio::time::Instant::now();
         let now_us = self.term()?.now_us()?;

@@ -19,7 +19,6 @@ use crate::outbox::sqlite::options::Options;
 use crate::outbox::sqlite::retention::archive::{Archive, any_stream_archives};
 use crate::outbox::sqlite::retention::delete::{Swept, sweep, thin};
 use crate::outbox::sqlite::state::operation;
-use crate::shared::crashes::LeaseError;
 use postbox_engine::{SourceError, SourceMeter};
 use rusqlite::TransactionBehavior;
 use std::time::{Duration, Instant};
@@ -171,7 +170,7 @@ impl Retention {
             return LOCKED_BACKOFF;
         }
 
-        let last_error = Some(LeaseError::Retention.encode(&error.message));
+        let last_error = Some(error.message.clone());
         // Stores the error in the meter, from where a lease renewal copies it into the lease row.
         let previous_error = meter.retention_is(last_error.clone());
         if previous_error != last_error {

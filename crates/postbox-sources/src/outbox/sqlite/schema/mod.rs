@@ -5,7 +5,7 @@
 //! A part is a separately installed piece of the schema, such as the outbox or the inbox. It has one step per version.
 //! `schema` is the table name prefix.
 
-use crate::outbox::sqlite::connection::error::{Failure, failed, refused};
+use crate::outbox::sqlite::connection::error::{Failure, failed, refused, unavailable};
 use crate::outbox::sqlite::connection::{Database, NOW, prefixed};
 use postbox::schema::{Migration, Part, SQLITE};
 use postbox_db::internal::definition::{Catalog, Kind, Object, Product};
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 const OUTBOX: &Part = &SQLITE[0];
 
-/// The newest version of the outbox that this build knows.
+/// The newest version of the outbox that this build knows. Relays wait on an older one.
 pub const VERSION: i64 = OUTBOX.steps.len() as i64;
 
 /// SQLite stores this text and the printed scripts contain it, so even its white space must stay as it is.
@@ -164,14 +164,34 @@ fn part_version(connection: &Connection, schema: &str, part: &Part) -> rusqlite:
 
 /// Opens an existing file and checks that this build can work with its outbox.
 pub(super) fn open_outbox(path: &Path, schema: &str) -> Result<Database, SourceError> {
+    let (database, installed) = open_any_version(path, schema)?;
+    require_current(path, installed)?;
+    Ok(database)
+}
+
+/// Like [`open_outbox`], but also accepts an older outbox. Returns its version too.
+pub(super) fn open_any_version(path: &Path, schema: &str) -> Result<(Database, i64), SourceError> {
     let database = Database::open_unchecked(path, schema, OpenFlags::empty())?;
     match database.run("read the schema version", |_| require_intact(&database, OUTBOX))? {
         0 => Err(refused(format!(
             "{}: the outbox with table prefix {schema:?} does not exist; hint: run `postbox migrate`",
             path.display()
         ))),
-        _ => Ok(database),
+        installed => Ok((database, installed)),
     }
+}
+
+/// Fails if the `installed` version of the outbox needs a migration. The error is no refusal, so that a relay waits for it.
+pub(super) fn require_current(path: &Path, installed: i64) -> Result<(), SourceError> {
+    if installed >= VERSION {
+        return Ok(());
+    }
+
+    Err(unavailable(format!(
+        "{}: the outbox has version {installed}, but this release of postbox needs version {VERSION}; \
+         hint: run `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog",
+        path.display()
+    )))
 }
 
 /// Runs `work` with a new connection on a blocking thread. Dropping the future does not stop the work.
@@ -292,12 +312,6 @@ fn record_version_sql(part: &Part, step: &Migration) -> String {
     format!(
         "\nINSERT INTO \"postbox_migration\" (part, version, checksum, at{column}) VALUES ('{name}', {version}, '{checksum}', {NOW}{value});\n"
     )
-}
-
-/// Whether the outbox has the table `pause` and the column `history`.
-/// Both come with version 2.
-pub(super) fn has_history_and_pauses(database: &Database) -> rusqlite::Result<bool> {
-    Ok(part_version(&database.connection, &database.schema, OUTBOX)? >= 2)
 }
 
 /// Hashes a step's SQL with the engine's `key_of`, which never changes between releases.

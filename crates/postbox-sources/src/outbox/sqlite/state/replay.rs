@@ -81,7 +81,7 @@ pub(super) fn enqueue_next(
     let end = values.add(end_id);
     let states = values.add_all(&act.states());
     let select_events = format!(
-        r#"SELECT o.id, o.aggregate_type, o.aggregate_id, coalesce(o.available_at, 0)
+        r#"SELECT o.id, o.aggregate_type, o.aggregate_id, coalesce(o.available_at, 0) AS available_at
         FROM "postbox_outbox" o
         WHERE o.id > {after}
           AND o.id <= {end}
@@ -91,10 +91,10 @@ pub(super) fn enqueue_next(
     );
     let from_row = |row: &Row<'_>| {
         Ok(ReplayEvent {
-            id: row.get(0)?,
-            aggregate_type: text(row, 1)?,
-            aggregate_id: text(row, 2)?,
-            available_at: row.get(3)?,
+            id: row.get("id")?,
+            aggregate_type: text(row, "aggregate_type")?,
+            aggregate_id: text(row, "aggregate_id")?,
+            available_at: row.get("available_at")?,
         })
     };
 

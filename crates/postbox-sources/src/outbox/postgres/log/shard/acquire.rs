@@ -11,9 +11,7 @@ use crate::outbox::postgres::state::identity::{Identity, verify_identity};
 use crate::outbox::postgres::state::lease::{self, Acquisition};
 use crate::outbox::postgres::state::settle::{self, LeaseTerm, SettleSql};
 use crate::outbox::postgres::state::{cursor, orphans};
-use crate::shared::crashes::LeaseError;
 use crate::shared::presence;
-use postbox::schema::quote;
 use postbox_db::internal::postgres::migrate;
 use postbox_engine::{Crashes, Log, SourceError};
 use postbox_postgres::internal::clock;
@@ -89,10 +87,7 @@ impl PostgresLog {
             return Err(refused(lease::shard_count_mismatch(&options.stream, shards, options.shards.unsigned_abs())));
         }
 
-        let schema = quote(&options.schema);
-        let table = format!("{schema}.lease");
-        let owner = &self.resources.connections.owner;
-        let is_announced = presence::announce(&session, &table, presence::LEASE_COLUMNS, owner).await?;
+        let is_announced = presence::announce(&session, &self.resources.connections.owner).await?;
         self.early_takeover.store(is_announced, Relaxed);
 
         Ok((session, identity))
@@ -101,8 +96,7 @@ impl PostgresLog {
     /// Releases the lease of a term that failed to start, if the database allows, so that another relay can try.
     async fn give_up(&self, settler: &Session, epoch: i64, error: &SourceError) {
         let stream = &*self.options.stream;
-        let cause = LeaseError::Delivery.encode(&error.message);
-        let parameters: [&(dyn ToSql + Sync); 4] = [&stream, &self.options.shard, &epoch, &cause];
+        let parameters: [&(dyn ToSql + Sync); 4] = [&stream, &self.options.shard, &epoch, &error.message];
 
         let give_up = settler.execute(&self.lease_sql.give_up, &parameters);
         let _ = with_timeout(self.options.ttl, "release the lease", give_up).await;
