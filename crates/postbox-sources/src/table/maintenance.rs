@@ -187,12 +187,14 @@ impl Maintenance {
         let rows = connection.query("list the failed events", list_rows).await?;
 
         for (state, searched_through) in SEARCHED_STATES.into_iter().zip(&mut self.searched_through) {
-            let in_state = rows.iter().filter(|row| row.text(3) == state);
-            let places = in_state.map(|row| Ok((row.int(2)?, row.int(0)?))).collect::<Result<Vec<_>, SourceError>>()?;
+            let in_state = rows.iter().filter(|row| row.text("state") == state);
+            let places = in_state.map(|row| Ok((row.int("order_key")?, row.int("id")?)));
+            let places = places.collect::<Result<Vec<_>, SourceError>>()?;
+
             let is_full = places.len() as i64 == orphans::ROWS_MAX;
             *searched_through = places.into_iter().max().filter(|_| is_full).unwrap_or(SEARCH_START);
         }
-        rows.iter().map(|row| Ok((row.int(0)?, row.int(1)?))).collect()
+        rows.iter().map(|row| Ok((row.int("id")?, row.int("replay")?))).collect()
     }
 
     /// Runs one round of each kind of retention. Returns whether any reached its limit, so that more rows may have

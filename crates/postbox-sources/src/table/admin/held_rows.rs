@@ -57,24 +57,24 @@ impl Session {
 
 impl HeldRow {
     fn from_row(row: &Row) -> Result<HeldRow, SourceError> {
-        let verb = row.optional_text(13);
-        let who = row.text(14);
-        let why = row.optional_text(15).map(|why| format!(": {why}")).unwrap_or_default();
+        let verb = row.optional_text("verb");
+        let who = row.text("who");
+        let why = row.optional_text("why").map(|why| format!(": {why}")).unwrap_or_default();
 
         Ok(HeldRow {
-            stream: row.text(0),
-            replay: row.int(1)?,
-            row_key: row.text(2),
-            stored_state: row.text(3),
-            attempts: row.int(4)? as u32,
-            last_error: row.optional_string(5),
-            relay: row.optional_string(6),
-            changed_at: row.int(7)?,
-            event_id: row.text(8),
-            event_type: row.text(9),
-            aggregate_type: row.text(10),
-            aggregate_id: row.text(11),
-            created_at: row.int(12)?,
+            stream: row.text("stream"),
+            replay: row.int("replay")?,
+            row_key: row.text("row_key"),
+            stored_state: row.text("state"),
+            attempts: row.int("attempts")? as u32,
+            last_error: row.optional_string("error"),
+            relay: row.optional_string("relay"),
+            changed_at: row.int("changed_at")?,
+            event_id: row.text("event_id"),
+            event_type: row.text("event_type"),
+            aggregate_type: row.text("aggregate_type"),
+            aggregate_id: row.text("aggregate_id"),
+            created_at: row.int("created_at")?,
             operator: verb.map(|verb| format!("{verb} by {who}{why}")),
         })
     }

@@ -150,7 +150,7 @@ impl Session {
         let streams = stream_list(self.mapping.dialect, &self.stream_names(None)?);
 
         let select_requests = format!(
-            "SELECT request, min(recorded_at), verb, stream, selection, sum(events), who, why
+            "SELECT request AS id, min(recorded_at) AS recorded_at, verb, stream, selection, sum(events) AS events, who, why
              FROM {operation}
              WHERE stream IN {streams}
              GROUP BY stream, request, verb, selection, who, why
@@ -162,16 +162,16 @@ impl Session {
     }
 }
 
-/// Reads a row whose columns are in the order of `Record`'s fields.
+/// Reads a row with the columns of `table_operation`.
 pub(super) fn record_from_row(row: &Row) -> Result<Record, SourceError> {
     Ok(Record {
-        id: row.int(0)?,
-        at: rfc3339(row.int(1)?),
-        verb: row.text(2),
-        stream: row.text(3),
-        selection: row.text(4),
-        events: row.int(5)?,
-        who: row.text(6),
-        why: row.optional_string(7),
+        id: row.int("id")?,
+        at: rfc3339(row.int("recorded_at")?),
+        verb: row.text("verb"),
+        stream: row.text("stream"),
+        selection: row.text("selection"),
+        events: row.int("events")?,
+        who: row.text("who"),
+        why: row.optional_string("why"),
     })
 }

@@ -112,16 +112,18 @@ impl Session {
         // A replayed event can be much older than its replay, so its wait counts from the held row's last change.
         let unfinished = self.unfinished_held_sql(stream);
         let group_by_state = format!(
-            "SELECT state, count(*), min(CASE WHEN replay = 0 THEN created_at ELSE changed_at END), min(due_at)
+            "SELECT state, count(*) AS events,
+               min(CASE WHEN replay = 0 THEN created_at ELSE changed_at END) AS waiting_since,
+               min(due_at) AS first_due_at
              FROM {unfinished}
              GROUP BY state"
         );
         let from_row = |row: &Row| {
             Ok(HeldGroup {
-                state: row.text(0),
-                count: row.int(1)?.unsigned_abs(),
-                waiting_since: row.int(2)?,
-                first_due_at: row.optional_int(3)?,
+                state: row.text("state"),
+                count: row.int("events")?.unsigned_abs(),
+                waiting_since: row.int("waiting_since")?,
+                first_due_at: row.optional_int("first_due_at")?,
             })
         };
 

@@ -181,11 +181,11 @@ impl Candidate {
     /// Reads a row of either server's `tables_sql`.
     fn from_row(row: &Row) -> Result<Candidate, SourceError> {
         Ok(Candidate {
-            schema: row.text(0),
-            name: row.text(1),
-            is_visible: row.flag(2)?,
-            problem: row.optional_string(3),
-            is_partitioned: row.flag(4)?,
+            schema: row.text("table_schema"),
+            name: row.text("table_name"),
+            is_visible: row.flag("is_visible")?,
+            problem: row.optional_string("problem"),
+            is_partitioned: row.flag("is_partitioned")?,
         })
     }
 }
@@ -264,18 +264,18 @@ fn unquote(name: &str) -> String {
     inside("\"").or_else(|| inside("`")).unwrap_or_else(|| name.into())
 }
 
-/// Groups rows of (index, primary, unique, column, condition), which are sorted by index and column position.
+/// Groups the rows of either server's `read_index_columns`, which are sorted by index and column position.
 fn indexes(rows: &[Row]) -> Result<Vec<Index>, SourceError> {
     let index = |rows: &[Row]| {
         Ok(Index {
-            name: rows[0].text(0),
-            is_primary: rows[0].flag(1)?,
-            is_unique: rows[0].flag(2)?,
-            columns: rows.iter().map(|row| row.text(3)).collect(),
-            condition: rows[0].optional_string(4),
+            name: rows[0].text("index_name"),
+            is_primary: rows[0].flag("is_primary")?,
+            is_unique: rows[0].flag("is_unique")?,
+            columns: rows.iter().map(|row| row.text("column_name")).collect(),
+            condition: rows[0].optional_string("index_condition"),
         })
     };
-    rows.chunk_by(|a, b| a.text(0) == b.text(0)).map(index).collect()
+    rows.chunk_by(|a, b| a.text("index_name") == b.text("index_name")).map(index).collect()
 }
 
 /// The value of a default such as `'new'::text` or `0`. `None` for any other expression.

@@ -9,8 +9,7 @@ const NOT_INNODB: &str = "does not use InnoDB, so its rows are visible before th
      TABLE .. ENGINE = InnoDB";
 
 /// The queries for the table with exactly this name, and for tables whose name differs in case or contains `outbox`.
-/// Each row is a `Candidate`: schema, name, whether it is in the current database, why it is unsuitable, and 0 for "not
-/// partitioned", which matters only on PostgreSQL.
+/// Each row is a `Candidate`. Partitioning matters only on PostgreSQL.
 pub(super) fn tables_sql(schema: Option<&str>, table: &str) -> [String; 2] {
     let schema = schema.map_or("database()".into(), |schema| SQL.literal(schema));
     let name = SQL.literal(table);
@@ -19,9 +18,9 @@ pub(super) fn tables_sql(schema: Option<&str>, table: &str) -> [String; 2] {
 
     [exact, similar].map(|condition| {
         format!(
-            "SELECT table_schema, table_name, coalesce(table_schema = database(), 0),
-               CASE WHEN table_type = 'VIEW' THEN '{NOT_A_TABLE}' WHEN engine <> 'InnoDB' THEN '{NOT_INNODB}' END,
-               0
+            "SELECT table_schema, table_name, coalesce(table_schema = database(), 0) AS is_visible,
+               CASE WHEN table_type = 'VIEW' THEN '{NOT_A_TABLE}' WHEN engine <> 'InnoDB' THEN '{NOT_INNODB}' END AS problem,
+               0 AS is_partitioned
              FROM information_schema.tables
              WHERE {condition}
              ORDER BY 1, 2"
@@ -60,9 +59,10 @@ pub(super) async fn columns_and_indexes(
         .map(column)
         .collect::<Result<_, SourceError>>()?;
 
-    // One row for each column of each index. The NULL is the condition of a partial index, which MySQL does not have.
+    // One row for each column of each index. MySQL has no partial indexes.
     let read_index_columns = format!(
-        "SELECT index_name, index_name = 'PRIMARY', non_unique = 0, column_name, NULL
+        "SELECT index_name, index_name = 'PRIMARY' AS is_primary, non_unique = 0 AS is_unique, column_name,
+           NULL AS index_condition
          FROM information_schema.statistics
          WHERE {is_table}
          ORDER BY index_name, seq_in_index"
@@ -82,9 +82,10 @@ pub(super) async fn checks(connection: &Connection, table: &str, column: &str) -
 /// Selects what [`column()`] reads.
 fn columns_sql(is_table: &str) -> String {
     format!(
-        "SELECT column_name, column_type, data_type, is_nullable = 'YES', column_default, character_maximum_length,
-           extra LIKE '%auto_increment%',
-           extra LIKE '%DEFAULT_GENERATED%' OR version() LIKE '%MariaDB%'
+        "SELECT column_name, column_type, data_type, column_default, character_maximum_length,
+           is_nullable = 'YES' AS allows_null,
+           extra LIKE '%auto_increment%' AS is_auto_increment,
+           (extra LIKE '%DEFAULT_GENERATED%' OR version() LIKE '%MariaDB%') AS is_default_expression
          FROM information_schema.columns
          WHERE {is_table}
          ORDER BY ordinal_position"
@@ -92,15 +93,15 @@ fn columns_sql(is_table: &str) -> String {
 }
 
 fn column(row: &Row) -> Result<Column, SourceError> {
-    let name = row.text(0);
-    let type_name = row.text(1);
-    let data_type = row.text(2);
-    let nullable = row.flag(3)?;
-    let default = row.optional_string(4);
-    let chars_max = row.optional_int(5)?;
-    let is_auto_increment = row.flag(6)?;
+    let name = row.text("column_name");
+    let type_name = row.text("column_type");
+    let data_type = row.text("data_type");
+    let nullable = row.flag("allows_null")?;
+    let default = row.optional_string("column_default");
+    let chars_max = row.optional_int("character_maximum_length")?;
+    let is_auto_increment = row.flag("is_auto_increment")?;
     // MariaDB shows every default as an expression. MySQL shows a constant without its quotes.
-    let is_default_expression = row.flag(7)?;
+    let is_default_expression = row.flag("is_default_expression")?;
 
     // An auto-increment column has no sequence object. It is described as a nameless sequence that counts in order.
     Ok(Column {

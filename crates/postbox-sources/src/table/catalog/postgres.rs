@@ -6,11 +6,11 @@ use postbox_engine::SourceError;
 
 const SQL: Dialect = Dialect::Postgres;
 /// The columns that [`sequence`] reads, from `pg_sequence s`.
-const SEQUENCE: &str = "s.seqrelid::regclass::text, s.seqcache, s.seqincrement, s.seqrelid::oid";
+const SEQUENCE: &str =
+    "s.seqrelid::regclass::text AS sequence_name, s.seqcache, s.seqincrement, s.seqrelid::oid AS sequence_id";
 
 /// The queries for tables with exactly this name, and for those whose name differs in case or contains `outbox`. Each
-/// row is a `Candidate`: schema, name, whether the search path reaches it, why it is unsuitable, and whether it is
-/// partitioned.
+/// row is a `Candidate`.
 ///
 /// Only plain and partitioned tables (`r`, `p`) are suitable. Views and foreign tables (`v`, `m`, `f`) are found too,
 /// so that the error can say what is wrong.
@@ -21,9 +21,9 @@ pub(super) fn tables_sql(table: &str) -> [String; 2] {
 
     [exact, similar].map(|condition| {
         format!(
-            "SELECT n.nspname, c.relname, pg_table_is_visible(c.oid)::int,
-               CASE WHEN c.relkind NOT IN ('r', 'p') THEN '{NOT_A_TABLE}' END,
-               (c.relkind = 'p')::int
+            "SELECT n.nspname AS table_schema, c.relname AS table_name, pg_table_is_visible(c.oid)::int AS is_visible,
+               CASE WHEN c.relkind NOT IN ('r', 'p') THEN '{NOT_A_TABLE}' END AS problem,
+               (c.relkind = 'p')::int AS is_partitioned
              FROM pg_class c
              JOIN pg_namespace n ON n.oid = c.relnamespace
              WHERE c.relkind IN ('r', 'p', 'v', 'm', 'f') AND {condition}
@@ -93,7 +93,8 @@ pub(super) async fn columns_and_indexes(
     // One row for each key column of each valid index. `indnkeyatts` leaves out `INCLUDE` columns, and the outer join
     // keeps an expression, with NULL as its name.
     let read_index_columns = format!(
-        "SELECT c.relname, i.indisprimary::int, i.indisunique::int, a.attname, pg_get_expr(i.indpred, i.indrelid)
+        "SELECT c.relname AS index_name, i.indisprimary::int AS is_primary, i.indisunique::int AS is_unique,
+           a.attname AS column_name, pg_get_expr(i.indpred, i.indrelid) AS index_condition
          FROM pg_index i
          JOIN pg_class c ON c.oid = i.indexrelid
          CROSS JOIN unnest(i.indkey) WITH ORDINALITY k (attnum, n)
@@ -141,11 +142,14 @@ pub(crate) fn kind(name: &str, category: &str) -> ColumnKind {
 fn columns_sql(table_id: &str) -> String {
     let base_type = base_type_sql("own.oid");
     format!(
-        "SELECT a.attname, format_type(a.atttypid, a.atttypmod), t.typname, t.typcategory, a.attnotnull::int,
-           pg_get_expr(d.adbin, d.adrelid),
-           greatest(a.atttypmod, own.typtypmod),
+        "SELECT a.attname, format_type(a.atttypid, a.atttypmod) AS type_name, t.typname, t.typcategory,
+           a.attnotnull::int AS is_not_null,
+           pg_get_expr(d.adbin, d.adrelid) AS column_default,
+           greatest(a.atttypmod, own.typtypmod) AS modifier,
            {SEQUENCE},
-           (SELECT string_agg(quote_literal(enumlabel), ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
+           (SELECT string_agg(quote_literal(enumlabel), ',' ORDER BY enumsortorder)
+            FROM pg_enum
+            WHERE enumtypid = t.oid) AS enum_labels
          FROM pg_attribute a
          JOIN pg_type own ON own.oid = a.atttypid
          JOIN pg_type t ON t.oid = {base_type}
@@ -175,15 +179,15 @@ fn columns_sql(table_id: &str) -> String {
 }
 
 fn column(row: &Row) -> Result<Column, SourceError> {
-    let name = row.text(0);
-    let type_name = row.text(1);
-    let base_type = row.text(2);
-    let category = row.text(3);
-    let is_not_null = row.flag(4)?;
-    let default = row.optional_text(5);
-    let modifier = row.int(6)?;
-    let sequence = sequence(row, 7)?;
-    let labels = row.optional_string(11);
+    let name = row.text("attname");
+    let type_name = row.text("type_name");
+    let base_type = row.text("typname");
+    let category = row.text("typcategory");
+    let is_not_null = row.flag("is_not_null")?;
+    let default = row.optional_text("column_default");
+    let modifier = row.int("modifier")?;
+    let sequence = sequence(row)?;
+    let labels = row.optional_string("enum_labels");
 
     let kind = kind(&base_type, &category);
     Ok(Column {
@@ -199,16 +203,15 @@ fn column(row: &Row) -> Result<Column, SourceError> {
     })
 }
 
-/// Reads the four columns of `SEQUENCE`, which begin at `first`. `None` if they are NULL, as for a column without a
-/// sequence.
-fn sequence(row: &Row, first: usize) -> Result<Option<Sequence>, SourceError> {
-    let Some(name) = row.optional_string(first) else { return Ok(None) };
+/// Reads the columns of `SEQUENCE`. `None` if they are NULL, as for a column without a sequence.
+fn sequence(row: &Row) -> Result<Option<Sequence>, SourceError> {
+    let Some(name) = row.optional_string("sequence_name") else { return Ok(None) };
 
     Ok(Some(Sequence {
         name,
-        cache: row.int(first + 1)?,
-        increment: row.int(first + 2)?,
-        id: row.int(first + 3)? as u32,
+        cache: row.int("seqcache")?,
+        increment: row.int("seqincrement")?,
+        id: row.int("sequence_id")? as u32,
     }))
 }
 
@@ -220,5 +223,5 @@ pub(crate) async fn named_sequence(connection: &Connection, name: &str) -> Resul
          FROM pg_sequence s
          WHERE s.seqrelid = to_regclass({name})"
     );
-    connection.query("describe the sequence", read_sequence).await?.first().map_or(Ok(None), |row| sequence(row, 0))
+    connection.query("describe the sequence", read_sequence).await?.first().map_or(Ok(None), sequence)
 }

@@ -102,6 +102,7 @@ impl Ready {
     const COLUMNS: &str =
         "id, replay, row_key, order_key, state, attempts, failing, due_at, operation, marked, created_at";
 
+    /// Reads by position, because it runs for each held event that is sent.
     fn from_row(row: &Row) -> Result<Ready, SourceError> {
         Ok(Ready {
             id: (row.int(0)?, row.int(1)?),
@@ -404,8 +405,8 @@ impl HeldRows<'_> {
             has_id = with_ids(dead),
         );
         let letter = |row: &Row| {
-            let id = (row.int(0)?, row.int(1)?);
-            Ok((id, Letter { reason: row.text(2).into(), attempts: row.int(3)? as u32 }))
+            let id = (row.int("id")?, row.int("replay")?);
+            Ok((id, Letter { reason: row.text("error").into(), attempts: row.int("attempts")? as u32 }))
         };
         let letters: HashMap<HeldId, Letter> =
             self.connection.query(ACTION, read_dead).await?.iter().map(letter).collect::<Result<_, SourceError>>()?;

@@ -1,7 +1,7 @@
 //! Stores the history of derived event ids in the log of admin operations, with each entry as JSON in `selection`.
 //!
-//! Every relay may add to that log, on every version of the side tables, and it outlives the streams. Its primary key
-//! lets only one of two concurrent writers add the next entry.
+//! Every relay may add to that log, and it outlives the streams. Its primary key lets only one of two concurrent
+//! writers add the next entry.
 
 use crate::table::definition::Table;
 use crate::table::ids::{Entry, IdHistory, Origin};
@@ -82,15 +82,15 @@ pub(super) async fn current_origin(connection: &Connection, table: &Table) -> Re
     let read_origin = match dialect {
         // A row keeps its `xmin` through freezing and `VACUUM FULL`.
         Dialect::Postgres => format!(
-            "SELECT d.oid, m.xmin, {now}, NULL
+            "SELECT d.oid AS database_id, m.xmin AS load_id, {now} AS seen_at, NULL AS server_id
              FROM pg_database d, {schema}.migration m
              WHERE datname = current_database() AND part = 'table_source' AND version = 1",
             schema = dialect.identifier(schema),
         ),
         // Only MySQL runs `/*!80000 .. */`.
         Dialect::MySql => format!(
-            "SELECT table_schema, floor(unix_timestamp(create_time)), {now},
-               concat_ws(' ', @@server_id /*!80000 , @@server_uuid */)
+            "SELECT table_schema AS database_id, floor(unix_timestamp(create_time)) AS load_id, {now} AS seen_at,
+               concat_ws(' ', @@server_id /*!80000 , @@server_uuid */) AS server_id
              FROM information_schema.tables
              WHERE table_schema = {schema} AND table_name = 'table_identity'",
             schema = dialect.literal(schema),
@@ -98,10 +98,10 @@ pub(super) async fn current_origin(connection: &Connection, table: &Table) -> Re
     };
     let row = connection.query_one(ACTION, read_origin).await?;
     let mut origin = Origin {
-        database: row.text(0),
-        load: row.text(1),
-        seen_at: row.int(2)?,
-        server: row.optional_string(3),
+        database: row.text("database_id"),
+        load: row.text("load_id"),
+        seen_at: row.int("seen_at")?,
+        server: row.optional_string("server_id"),
         timeline: None,
     };
 

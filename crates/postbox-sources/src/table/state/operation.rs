@@ -156,8 +156,10 @@ impl Operation<'_> {
             held = self.mapping.table.side_table("held"),
             stream = self.mapping.dialect.literal(self.stream),
         );
-        let target =
-            |row: &Row| Ok(Target { id: (row.int(0)?, row.int(1)?), row_key: row.text(2), is_marked: row.flag(3)? });
+        let target = |row: &Row| {
+            let id = (row.int("id")?, row.int("replay")?);
+            Ok(Target { id, row_key: row.text("row_key"), is_marked: row.flag("marked")? })
+        };
 
         self.connection.query(ACTION, select_targets).await?.iter().map(target).collect()
     }

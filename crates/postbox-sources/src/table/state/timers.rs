@@ -65,10 +65,10 @@ async fn scheduled(held: &HeldRows<'_>, index: &str, condition: &str) -> Result<
     );
     let read = |row: &Row| {
         Ok(Scheduled {
-            id: (row.int(0)?, row.int(1)?),
-            row_key: row.text(2),
-            due_at: row.int(3)?,
-            is_timer: row.text(4) == "delayed",
+            id: (row.int("id")?, row.int("replay")?),
+            row_key: row.text("row_key"),
+            due_at: row.int("due_at")?,
+            is_timer: row.text("state") == "delayed",
         })
     };
 

@@ -61,17 +61,21 @@ pub(super) fn select_sql(table: &str, publication: &str, has_filters: bool) -> S
          SELECT
            c.oid, n.nspname, c.relname,
            c.relkind, c.relpersistence, c.relfilenode, c.xmin,
-           p.puballtables::int,
-           listed.entries, listed.is_own::int, listed.filter, listed.filtered, listed.narrowed,
-           by_schema.entries,
+           p.puballtables::int AS publishes_all_tables,
+           listed.entries AS listed_entries,
+           listed.is_own::int AS is_listed_by_name,
+           listed.filter AS filter_condition,
+           listed.filtered AS filtered_table,
+           listed.narrowed,
+           by_schema.entries AS schema_entries,
            ((p.pubupdate OR p.pubdelete)
              AND c.relreplident = 'd'
-             AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary))::int,
+             AND NOT EXISTS (SELECT FROM pg_index WHERE indrelid = c.oid AND indisprimary))::int AS lacks_replica_identity,
            (p.pubviaroot
              AND c.relispartition
              AND depth = 0
-             AND (p.puballtables OR listed.is_inherited OR by_schema.entries IS NOT NULL))::int,
-           (SELECT oid FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid)
+             AND (p.puballtables OR listed.is_inherited OR by_schema.entries IS NOT NULL))::int AS is_published_as_ancestor,
+           (SELECT oid FROM pg_publication_rel WHERE prpubid = p.oid AND prrelid = c.oid) AS own_entry
          FROM members
          JOIN pg_class c ON c.oid = id
          JOIN pg_namespace n ON n.oid = c.relnamespace
@@ -102,24 +106,24 @@ pub(super) fn select_sql(table: &str, publication: &str, has_filters: bool) -> S
 impl MemberRow {
     /// Reads a row of [`select_sql`].
     pub(super) fn new(row: &Row) -> Result<MemberRow, SourceError> {
-        let id = row.int(0)? as u32;
-        let schema = row.text(1);
-        let name = row.text(2);
-        let kind = row.text(3);
-        let persistence = row.text(4);
-        let file = row.text(5);
-        let catalog_version = row.text(6);
+        let id = row.int("oid")? as u32;
+        let schema = row.text("nspname");
+        let name = row.text("relname");
+        let kind = row.text("relkind");
+        let persistence = row.text("relpersistence");
+        let file = row.text("relfilenode");
+        let catalog_version = row.text("xmin");
         // `listed` refers to the publication's entries that name the member or an ancestor.
-        let publishes_all_tables = row.flag(7)?;
-        let listed_entries = row.optional_string(8);
-        let is_listed_by_name = row.flag(9)?;
-        let filter_condition = row.optional_string(10);
-        let filtered_table = row.optional_string(11);
-        let narrowed = row.optional_string(12);
-        let schema_entries = row.optional_string(13);
-        let lacks_replica_identity = row.flag(14)?;
-        let is_published_as_ancestor = row.flag(15)?;
-        let own_entry = row.text(16);
+        let publishes_all_tables = row.flag("publishes_all_tables")?;
+        let listed_entries = row.optional_string("listed_entries");
+        let is_listed_by_name = row.flag("is_listed_by_name")?;
+        let filter_condition = row.optional_string("filter_condition");
+        let filtered_table = row.optional_string("filtered_table");
+        let narrowed = row.optional_string("narrowed");
+        let schema_entries = row.optional_string("schema_entries");
+        let lacks_replica_identity = row.flag("lacks_replica_identity")?;
+        let is_published_as_ancestor = row.flag("is_published_as_ancestor")?;
+        let own_entry = row.text("own_entry");
 
         let is_published_by_schema = schema_entries.is_some();
         let is_published = publishes_all_tables || listed_entries.is_some() || is_published_by_schema;

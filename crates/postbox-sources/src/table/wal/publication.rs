@@ -107,16 +107,16 @@ impl Publication {
     pub(crate) async fn coverage(&self, connection: &Connection) -> Result<Option<Coverage>, SourceError> {
         let read_publication = format!(
             "SELECT
-               pg_current_snapshot(),
-               concat(p.oid, ' ', r.oid),
-               p.xmin,
-               md5(p::text),
-               p.pubinsert::int,
+               pg_current_snapshot() AS snapshot,
+               concat(p.oid, ' ', r.oid) AS membership,
+               p.xmin AS version,
+               md5(p::text) AS settings,
+               p.pubinsert::int AS publishes_inserts,
                concat_ws(', ', 'insert',
                  CASE WHEN pubupdate THEN 'update' END,
                  CASE WHEN pubdelete THEN 'delete' END,
-                 CASE WHEN pubtruncate THEN 'truncate' END),
-               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_insert_lsn() END
+                 CASE WHEN pubtruncate THEN 'truncate' END) AS operations_with_insert,
+               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_insert_lsn() END AS wal_end
              FROM pg_publication p
              LEFT JOIN pg_publication_rel r ON r.prpubid = p.oid AND r.prrelid = to_regclass({first_table})
              WHERE p.pubname = {publication}",
@@ -125,14 +125,14 @@ impl Publication {
         );
         let Some(row) = connection.query(ACTION, read_publication).await?.pop() else { return Ok(None) };
 
-        let publishes_inserts = row.flag(4)?;
-        let operations_with_insert = row.text(5);
+        let publishes_inserts = row.flag("publishes_inserts")?;
+        let operations_with_insert = row.text("operations_with_insert");
         let mut coverage = Coverage {
-            snapshot: row.text(0),
-            membership: row.text(1),
-            version: row.text(2),
-            settings: row.text(3),
-            lsn: slot::lsn(&row, 6).unwrap_or_default(),
+            snapshot: row.text("snapshot"),
+            membership: row.text("membership"),
+            version: row.text("version"),
+            settings: row.text("settings"),
+            lsn: slot::lsn(&row, "wal_end").unwrap_or_default(),
             members: Vec::new(),
             ignored: Vec::new(),
             defects: Vec::new(),

@@ -7,7 +7,7 @@
 use super::position::{Lsn, Position};
 use crate::table::mapping::Mapping;
 use postbox_db::internal::refused;
-use postbox_db::internal::sql::{Connection, Row};
+use postbox_db::internal::sql::{Column, Connection, Row};
 use postbox_engine::SourceError;
 
 const ACTION: &str = "read the replication slot";
@@ -333,34 +333,34 @@ impl Overview {
     async fn read(connection: &Connection, own_row: &str) -> Result<Overview, SourceError> {
         let read_overview = format!(
             "SELECT
-               (SELECT slot FROM {own_row}),
-               (SELECT (existing IS NULL)::int FROM {own_row}),
-               current_database(),
-               (SELECT system_identifier FROM pg_control_system()),
-               pg_is_in_recovery()::int,
-               CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END,
-               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
-               current_setting('server_version_num'),
-               pg_size_bytes(current_setting('max_slot_wal_keep_size')),
-               {IS_AMAZON_SQL}"
+               (SELECT slot FROM {own_row}) AS stored_name,
+               (SELECT (existing IS NULL)::int FROM {own_row}) AS was_created,
+               current_database() AS database_name,
+               (SELECT system_identifier FROM pg_control_system()) AS cluster,
+               pg_is_in_recovery()::int AS is_standby,
+               CASE WHEN NOT pg_is_in_recovery() THEN left(pg_walfile_name(pg_current_wal_lsn()), 8) END AS timeline,
+               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END AS wal_end,
+               current_setting('server_version_num') AS version,
+               pg_size_bytes(current_setting('max_slot_wal_keep_size')) AS keep_bytes,
+               {IS_AMAZON_SQL} AS is_amazon"
         );
         let row = connection.query_one(ACTION, read_overview).await?;
 
         // An unlimited `max_slot_wal_keep_size` is negative, which makes `keep_bytes` `None`.
-        let version = row.int(7)?;
+        let version = row.int("version")?;
         Ok(Overview {
-            stored_name: row.optional_string(0),
-            was_created: row.flag(1)?,
-            database: row.text(2),
+            stored_name: row.optional_string("stored_name"),
+            was_created: row.flag("was_created")?,
+            database: row.text("database_name"),
             server: Server {
-                cluster: row.text(3),
-                is_standby: row.flag(4)?,
-                timeline: row.text(5),
-                current: lsn(&row, 6).unwrap_or_default(),
+                cluster: row.text("cluster"),
+                is_standby: row.flag("is_standby")?,
+                timeline: row.text("timeline"),
+                current: lsn(&row, "wal_end").unwrap_or_default(),
                 version,
                 has_failover_slots: version >= VERSION_WITH_FAILOVER_SLOTS,
-                keep_bytes: u64::try_from(row.int(8)?).ok(),
-                is_amazon: row.flag(9)?,
+                keep_bytes: u64::try_from(row.int("keep_bytes")?).ok(),
+                is_amazon: row.flag("is_amazon")?,
             },
         })
     }
@@ -371,13 +371,15 @@ impl Live {
     async fn read(connection: &Connection, name: &str) -> Result<Option<Live>, SourceError> {
         let read_slot = format!(
             "SELECT
-               (plugin = 'pgoutput' AND database = current_database())::int,
+               (plugin = 'pgoutput' AND database = current_database())::int AS is_usable,
                active_pid,
                confirmed_flush_lsn,
-               CASE WHEN wal_status <> 'lost' AND to_jsonb(s) ->> 'invalidation_reason' IS NULL THEN restart_lsn END,
+               CASE WHEN wal_status <> 'lost' AND to_jsonb(s) ->> 'invalidation_reason' IS NULL
+                 THEN restart_lsn
+               END AS restart_lsn,
                safe_wal_size,
-               (to_jsonb(s) ->> 'failover')::bool::int,
-               (to_jsonb(s) ->> 'synced')::bool::int
+               (to_jsonb(s) ->> 'failover')::bool::int AS is_failover,
+               (to_jsonb(s) ->> 'synced')::bool::int AS is_synchronized
              FROM pg_replication_slots s
              WHERE slot_name = {name}"
         );
@@ -385,13 +387,13 @@ impl Live {
         let Some(row) = rows.first() else { return Ok(None) };
 
         Ok(Some(Live {
-            is_usable: row.flag(0)?,
-            reader_pid: row.optional_int(1)?,
-            confirmed: lsn(row, 2).unwrap_or_default(),
-            restart: lsn(row, 3),
-            safe_bytes: row.optional_int(4)?.map(|bytes| bytes.max(0).unsigned_abs()),
-            is_failover: row.flag(5)?,
-            is_synchronized: row.flag(6)?,
+            is_usable: row.flag("is_usable")?,
+            reader_pid: row.optional_int("active_pid")?,
+            confirmed: lsn(row, "confirmed_flush_lsn").unwrap_or_default(),
+            restart: lsn(row, "restart_lsn"),
+            safe_bytes: row.optional_int("safe_wal_size")?.map(|bytes| bytes.max(0).unsigned_abs()),
+            is_failover: row.flag("is_failover")?,
+            is_synchronized: row.flag("is_synchronized")?,
         }))
     }
 }
@@ -400,12 +402,12 @@ impl Stored {
     /// `own_row` is `wal_slot w WHERE ..` for the stream.
     async fn read(connection: &Connection, copies: &Mapping, own_row: &str) -> Result<Option<Stored>, SourceError> {
         let read_stored = format!(
-            "SELECT publication, is_own::int, existing, problem,
-               cluster, {STORED_TIMELINE}, membership, mapped_fields,
+            "SELECT publication, is_own::int AS is_own, existing, problem,
+               cluster, {STORED_TIMELINE} AS timeline, membership, mapped_fields,
                waiting, waiting_since,
-               (SELECT checkpoint FROM {lease} l WHERE l.stream = w.stream),
-               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END,
-               (timeline NOT IN ({STORED_TIMELINE}, {signed_timeline}))::int
+               (SELECT checkpoint FROM {lease} l WHERE l.stream = w.stream) AS checkpoint,
+               CASE WHEN NOT pg_is_in_recovery() THEN pg_current_wal_lsn() END AS wal_end,
+               (timeline NOT IN ({STORED_TIMELINE}, {signed_timeline}))::int AS is_replicated
              FROM {own_row}",
             signed_timeline = signed_timeline_sql(copies, STORED_TIMELINE, "w.xmin"),
             lease = copies.table.side_table("lease")
@@ -414,24 +416,24 @@ impl Stored {
         let Some(row) = rows.first() else { return Ok(None) };
 
         Ok(Some(Stored {
-            publication: row.text(0),
-            is_own: row.flag(1)?,
-            existing: row.optional_string(2),
-            problem: row.optional_string(3),
-            cluster: row.text(4),
-            timeline: row.text(5),
-            membership: row.text(6),
-            mapped_fields: row.text(7),
-            waiting: row.int(8)?.unsigned_abs(),
-            waiting_since: row.optional_int(9)?,
-            position: Position::parse(row.optional_text(10).as_deref())?,
-            wal_end: lsn(row, 11),
-            is_replicated: row.flag(12)?,
+            publication: row.text("publication"),
+            is_own: row.flag("is_own")?,
+            existing: row.optional_string("existing"),
+            problem: row.optional_string("problem"),
+            cluster: row.text("cluster"),
+            timeline: row.text("timeline"),
+            membership: row.text("membership"),
+            mapped_fields: row.text("mapped_fields"),
+            waiting: row.int("waiting")?.unsigned_abs(),
+            waiting_since: row.optional_int("waiting_since")?,
+            position: Position::parse(row.optional_text("checkpoint").as_deref())?,
+            wal_end: lsn(row, "wal_end"),
+            is_replicated: row.flag("is_replicated")?,
         }))
     }
 }
 
 /// A cell of the type `pg_lsn`.
-pub(super) fn lsn(row: &Row, column: usize) -> Option<Lsn> {
+pub(super) fn lsn(row: &Row, column: impl Column) -> Option<Lsn> {
     Lsn::parse(&row.optional_text(column)?)
 }

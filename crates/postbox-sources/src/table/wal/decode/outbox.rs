@@ -38,7 +38,7 @@ impl Outbox {
 
         // `attnum > 0` leaves out the system columns, and `attgenerated = ''` the generated ones.
         let read_columns = format!(
-            "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int
+            "SELECT attname, atttypid, atttypmod, attrelid, attisdropped::int AS is_dropped
              FROM pg_attribute
              WHERE attrelid = {table}::regclass
                AND attnum > 0
@@ -47,12 +47,15 @@ impl Outbox {
             table = SQL.literal(&mapping.name)
         );
         let rows = connection.query(ACTION, read_columns).await?;
-        let id = rows.first().map_or(Ok(0), |row| row.int(3))? as u32;
+        let id = rows.first().map_or(Ok(0), |row| row.int("attrelid"))? as u32;
         let mut history = Vec::new();
         for row in &rows {
-            let column =
-                Attribute { name: row.text(0), type_id: row.int(1)? as u32, type_modifier: row.int(2)? as i32 };
-            let is_dropped = row.flag(4)?;
+            let column = Attribute {
+                name: row.text("attname"),
+                type_id: row.int("atttypid")? as u32,
+                type_modifier: row.int("atttypmod")? as i32,
+            };
+            let is_dropped = row.flag("is_dropped")?;
             history.push(if is_dropped { None } else { Some(column) });
         }
 
@@ -143,12 +146,12 @@ impl Outbox {
         });
         format!(
             "SELECT
-               format_type(coalesce(own.oid, 'text'::regtype), c.modifier),
+               format_type(coalesce(own.oid, 'text'::regtype), c.modifier) AS type_name,
                t.typname,
                t.typcategory,
-               a.attnotnull::int,
-               pg_get_expr(d.adbin, d.adrelid),
-               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid)
+               a.attnotnull::int AS is_not_null,
+               pg_get_expr(d.adbin, d.adrelid) AS column_default,
+               (SELECT string_agg(enumlabel, ',' ORDER BY enumsortorder) FROM pg_enum WHERE enumtypid = t.oid) AS enum_labels
              FROM (VALUES {values}) c (n, name, type_id, modifier)
              LEFT JOIN pg_type own ON own.oid = c.type_id
              JOIN pg_type t ON t.oid = coalesce({base_type}, 'text'::regtype)
@@ -178,12 +181,12 @@ impl TypeRow {
     /// Reads a row of [`Outbox::types_sql`].
     fn new(row: &Row) -> Result<TypeRow, SourceError> {
         Ok(TypeRow {
-            type_name: row.text(0),
-            base_type: row.text(1),
-            category: row.text(2),
-            is_not_null: row.flag(3)?,
-            default: row.optional_string(4),
-            enum_labels: row.optional_string(5),
+            type_name: row.text("type_name"),
+            base_type: row.text("typname"),
+            category: row.text("typcategory"),
+            is_not_null: row.flag("is_not_null")?,
+            default: row.optional_string("column_default"),
+            enum_labels: row.optional_string("enum_labels"),
         })
     }
 }
