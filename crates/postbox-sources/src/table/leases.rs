@@ -9,7 +9,7 @@ use super::definition::{Table, TableKind};
 use super::maintenance::Maintenance;
 use super::mapping::Mapping;
 use super::rows::{Detail, Fetcher};
-use super::state::lease::{self, Candidate, Remembered, Stored};
+use super::state::lease::{self, Candidate, Stored};
 use super::state::restore::{self, Adopter, HighestKey};
 use super::state::{rehearsal, retention, schema, start};
 use crate::config::SourceConfig;
@@ -30,9 +30,6 @@ pub(crate) struct TableLeases {
     /// Whether the connection for the lease holds this relay's advisory lock. A standby takes over early if it finds
     /// that lock free, because the holder has then disconnected.
     early_takeover: AtomicBool,
-    /// Keeps the baseline, the facts about the table that the stream relies on, if the lease table has no column for
-    /// it.
-    remembered: Remembered,
     /// What a standby keeps between its attempts.
     standby: Mutex<Option<(Connection, Arc<Mapping>)>>,
     /// What the search for dead events keeps between its calls.
@@ -58,14 +55,9 @@ impl TableLeases {
             table,
             highest_key,
             early_takeover: AtomicBool::new(false),
-            remembered: Remembered::default(),
             standby: Mutex::default(),
             watch: Mutex::default(),
         }
-    }
-
-    fn candidate<'a>(&'a self, holder: &'a Holder, connection: &'a Connection, mapping: &'a Mapping) -> Candidate<'a> {
-        Candidate { connection, mapping, config: &holder.config, holder: &holder.id, remembered: &self.remembered }
     }
 
     /// Takes the connection that a standby has kept, or opens one. A new connection also maps the table, and takes this
@@ -103,7 +95,7 @@ impl TableLeases {
     ) -> Result<Arc<Mapping>, SourceError> {
         loop {
             let mapping = schema::open(connection, &self.table).await?;
-            let candidate = self.candidate(holder, connection, &mapping);
+            let candidate = Candidate::new(holder, connection, &mapping);
             reported(&candidate, verify(connection, &mapping, stored).await).await?;
 
             let adopt = restore::adopt(connection, &mapping, self.highest_key, Adopter::Relay(&stored.stream));
@@ -147,7 +139,7 @@ impl LeaseStore for TableLeases {
         let (connection, mapping) = self.connect(holder).await?;
         drop(previous);
 
-        let candidate = self.candidate(holder, &connection, &mapping);
+        let candidate = Candidate::new(holder, &connection, &mapping);
         if self.allows_early_takeover() {
             // If the holder has disconnected, this moves the lease's expiry to the end of the holder's send window.
             candidate.shorten().await?;
@@ -170,7 +162,7 @@ impl LeaseStore for TableLeases {
         // Map the table again, after reading the lease row. `postbox rebase` changes the derived event ids. A rebase
         // then either shows in this mapping, or makes taking the lease fail.
         let mapping = Box::pin(self.map_for_term(holder, &connection, &stored)).await?;
-        let candidate = self.candidate(holder, &connection, &mapping);
+        let candidate = Candidate::new(holder, &connection, &mapping);
 
         let reading = self.table.connect(Purpose::Relay).await?;
         // Set before the write, because the write can succeed without a reply, and the lease must then be released.

@@ -342,23 +342,6 @@ fn other_hosts_of_a_kafka_cluster_need_no_command() {
     services.refusal(&kafka(&bootstrap));
 }
 
-#[test]
-fn older_side_tables_remember_the_sink_after_the_migration() {
-    let services = Services::with_table(TABLE);
-    let downgrade = "ALTER TABLE postbox.table_lease DROP COLUMN destinations;
-        DELETE FROM postbox.migration WHERE part = 'table_source' AND version >= 5";
-    services.table.as_ref().unwrap().sql(downgrade);
-
-    let relay = services.start("shop.toml");
-    services.assert_receives("shop", "order.first");
-    assert!(services.folder.ok(&["check"]).stdout.contains("remembering the sink needs newer side tables"));
-
-    services.folder.ok(&["migrate"]);
-    relay.stop();
-    services.lead("shop.toml").stop();
-    services.refusal(&services.with_webhook("mail", "main"));
-}
-
 /// Returns the refusal of the service `mail`, which has tried to start beside the relay of `shop`, and after its end.
 fn refusal_of_other_events(services: &Services) -> String {
     let shop = services.lead(&services.selecting("shop", "main", &["order"]));

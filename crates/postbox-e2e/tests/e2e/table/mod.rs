@@ -28,6 +28,7 @@ pub(crate) mod failures;
 mod imported;
 mod keys;
 mod mapping;
+mod older_schema;
 mod operations;
 mod presets;
 mod real_libraries;

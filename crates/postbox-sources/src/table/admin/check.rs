@@ -29,15 +29,6 @@ pub(crate) fn failed(error: &SourceError) -> Finding {
     Finding { remedy: error.hint().map(Into::into), ..Finding::failed(error.problem().into()) }
 }
 
-/// The warning for side tables that lack the column `baseline`. In it, a stream stores what it relies on in its table,
-/// so that the next relay notices a change.
-pub(crate) fn without_baseline() -> Finding {
-    warning(
-        "the side tables are out of date: relays notice changes to the table only while they run, and may lack early takeover",
-        "run `postbox migrate`, then restart the relays".into(),
-    )
-}
-
 /// Connects as a relay would, and adds a finding about the server.
 pub(crate) async fn connect(table: &Table, findings: &mut Vec<Finding>) -> Result<Connection, SourceError> {
     let connection = table.connect(Purpose::Relay).await?;

@@ -1,31 +1,23 @@
 //! Keeps the document with a stream's destinations in its lease row. This needs no mapping of the source table.
 
 use crate::table::definition::Table;
+use crate::table::state::schema;
 use postbox_db::internal::admin::destinations::StoredDestinations;
-use postbox_db::internal::sql::{Connection, Dialect};
+use postbox_db::internal::sql::Connection;
 use postbox_engine::SourceError;
-
-const READ_ACTION: &str = "read the destinations";
 
 pub(super) async fn read(
     connection: &Connection,
     table: &Table,
     stream: &str,
 ) -> Result<StoredDestinations, SourceError> {
-    let dialect = table.dialect();
-    let find_version = format!(
-        "SELECT 1
-         FROM {schema}.migration
-         WHERE part = 'table_source' AND version = {version_with_column}",
-        schema = dialect.identifier(&table.location.schema),
-        version_with_column = if dialect == Dialect::Postgres { 5 } else { 4 },
-    );
-    if connection.query(READ_ACTION, find_version).await?.is_empty() {
-        return Ok(StoredDestinations::OldSchema);
+    let result = connection.query("read the destinations", select_sql(table, stream)).await;
+    if result.is_err() && !connection.is_closed() {
+        // If the side tables are missing or need a migration, that is the better error.
+        schema::read(connection, table).await?.require_current()?;
     }
 
-    let rows = connection.query(READ_ACTION, select_sql(table, stream)).await?;
-    match rows.first() {
+    match result?.first() {
         Some(row) => Ok(StoredDestinations::Found(row.text(0))),
         None => Ok(StoredDestinations::Absent),
     }

@@ -8,7 +8,7 @@ use super::Session;
 use super::filter::stream_list;
 use crate::admin::acts::{Act, Selection, Verb};
 use crate::table::state::operation::{self, BATCH, LogRecord};
-use postbox_db::internal::admin::erasure::{Erased, Erasure, FINISHED_SQL};
+use postbox_db::internal::admin::erasure::{Erased, Erasure, FINISHED_SQL, MARK};
 use postbox_engine::SourceError;
 
 const ACTION: &str = "erase the events";
@@ -69,13 +69,14 @@ impl Session {
             statements.push(self.fence_relays_sql(&scope));
         }
         if let Some((stream, id)) = record {
-            // The log has no verb for an erasure. It stores a discard, whose selection starts with `erase`.
+            // This log accepts any verb, so the selection needs no mark.
+            let words = erasure.words();
             let log = LogRecord {
                 stream,
                 id,
                 request: id,
-                verb: "discard",
-                selection: &erasure.words(),
+                verb: "erase",
+                selection: words.trim_start_matches(MARK),
                 events: found.events as usize,
                 who: &erasure.who,
                 why: erasure.why.as_deref(),
@@ -138,14 +139,12 @@ impl Session {
                  WHERE {owned_rows}"
             )
         } else {
-            // Of an existing table, an event counts if it is unfinished or has a stored error. The column `history`,
-            // which has the earlier errors, exists from version 2 of the side tables (`has_history_and_pauses`).
-            let errors = if mapping.has_history_and_pauses { "coalesce(error, history)" } else { "error" };
+            // Of an existing table, an event counts if it is unfinished or has a stored error.
             format!(
                 "SELECT count(DISTINCT row_key),
                    (SELECT count(DISTINCT row_key) FROM {unfinished})
                  FROM {held}
-                   AND (state NOT IN {FINISHED_SQL} OR {errors} IS NOT NULL)"
+                   AND (state NOT IN {FINISHED_SQL} OR coalesce(error, history) IS NOT NULL)"
             )
         }
     }
@@ -187,9 +186,7 @@ impl Session {
             let table = &self.mapping.name;
             vec![format!("DELETE FROM {held} WHERE {held_rows}"), format!("DELETE FROM {table} WHERE {owned_rows}")]
         } else {
-            let clear_errors =
-                if self.mapping.has_history_and_pauses { "error = NULL, history = NULL" } else { "error = NULL" };
-            vec![format!("UPDATE {held} SET {clear_errors} WHERE {held_rows}")]
+            vec![format!("UPDATE {held} SET error = NULL, history = NULL WHERE {held_rows}")]
         }
     }
 

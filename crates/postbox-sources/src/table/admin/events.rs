@@ -174,11 +174,6 @@ impl Session {
 
     /// The failures of an event and of its replays.
     pub(super) async fn attempts(&self, event_id: &str) -> Result<Vec<Attempt>, SourceError> {
-        // Side tables before version 2 lack the column `history`.
-        if !self.mapping.has_history_and_pauses {
-            return Ok(Vec::new());
-        }
-
         let held = self.mapping.table.side_table("held");
         let uuid = self.mapping.ids.uuid(event_id);
         let streams = self.mapping.dialect.literals(self.streams_or_unnamed(None)?);

@@ -255,8 +255,14 @@ impl Admin for TableAdmin {
         in_session!(self.attempts(event_id))
     }
 
+    /// Opens no session, because `postbox run --setup` asks this before it migrates.
     async fn has_sink(&self, stream: &str) -> Result<bool, SourceError> {
-        in_session!(self.has_sink(stream))
+        let connection = self.connect().await?;
+        schema::read(&connection, &self.table).await?;
+
+        let has_sink = lease::has_sink(&connection, &self.table, stream).await?;
+        self.keep(connection);
+        Ok(has_sink)
     }
 
     async fn destinations(&self, stream: &str) -> Result<StoredDestinations, SourceError> {
@@ -354,9 +360,14 @@ impl Admin for TableAdmin {
     }
 
     async fn repair(&self) -> Result<Vec<String>, SourceError> {
-        // The side tables are repaired with the rest of the schema. Opening a session reports what is still wrong.
-        let session = self.open().await?;
-        self.finish(Ok(Vec::new()), session)
+        // The side tables are repaired with the rest of the schema. This reports what is still wrong, except a missing
+        // migration, which may need the repair first.
+        let connection = self.connect().await?;
+        let installed = schema::read(&connection, &self.table).await?;
+        Box::pin(Mapping::load(&connection, &self.table, &installed.known)).await?;
+
+        self.keep(connection);
+        Ok(Vec::new())
     }
 
     async fn rebase(&self) -> Result<Option<u64>, SourceError> {

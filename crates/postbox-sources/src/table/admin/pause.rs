@@ -6,7 +6,6 @@ use super::operations::record_from_row;
 use crate::admin::{Pause, PauseChange};
 use crate::table::state::lease;
 use crate::table::state::operation::{self, LogRecord};
-use postbox_db::internal::refused;
 use postbox_engine::SourceError;
 
 impl Session {
@@ -35,12 +34,6 @@ impl Session {
     /// Returns the id of the record in the log, or `None` if the stream was in that state already.
     pub(super) async fn set_paused(&self, change: &PauseChange) -> Result<Option<i64>, SourceError> {
         let PauseChange { stream, pauses, who, why, .. } = change;
-        // Before version 2, the side tables still admit relays that would ignore a pause.
-        if *pauses && !self.mapping.has_history_and_pauses {
-            return Err(refused(
-                "pausing needs version 2 of the side tables; hint: upgrade all relays, then run `postbox migrate`",
-            ));
-        }
         self.require_stream(stream)?;
 
         // This begins a transaction and locks the stream's lease row, so the `COMMIT` below is needed even without a

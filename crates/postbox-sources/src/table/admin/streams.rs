@@ -13,13 +13,6 @@ const RETIRE_ACTION: &str = "retire the stream";
 pub(crate) const RECOVER_ACTION: &str = "recover the stream";
 
 impl Session {
-    /// Whether the stream has run with a configured sink. `retire` also deletes that record.
-    pub(super) async fn has_sink(&self, stream: &str) -> Result<bool, SourceError> {
-        let of_stream = format!("stream = {name}", name = self.mapping.dialect.literal(stream));
-        let stored = lease::read(&self.connection, &self.mapping, &of_stream).await?;
-        Ok(stored.iter().any(|stored| stored.has_sink))
-    }
-
     /// Deletes a stream and returns 0. If that would lose held events, changes nothing and returns their number.
     pub(super) async fn retire(&self, stream: &str) -> Result<u64, SourceError> {
         let leases = self.mapping.table.side_table("lease");

@@ -65,11 +65,6 @@ pub(super) struct Mapping {
     pub(super) history: History,
     /// Whether the database can store all of Unicode.
     pub(super) stores_unicode: bool,
-    /// Whether the side tables support pauses and the history of attempts.
-    pub(super) has_history_and_pauses: bool,
-    /// Whether the side tables can store a stream's baseline: what it relies on in the table, to notice later changes.
-    /// This and `has_history_and_pauses` are false until the caller, usually `state::schema::open`, sets them.
-    pub(super) has_baseline: bool,
     /// Limits the warning of `large_objects` to one per lease term.
     large_object_warning: Once,
 }
@@ -190,8 +185,6 @@ impl Mapping {
             order,
             progress,
             stores_unicode: true,
-            has_history_and_pauses: false,
-            has_baseline: false,
             large_object_warning: Once::new(),
         }
     }

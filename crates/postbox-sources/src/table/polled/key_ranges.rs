@@ -6,7 +6,7 @@
 //! it, where a transaction may still commit. Once a minute, a review closes the gaps that will stay empty, and a full
 //! list follows.
 //!
-//! This needs the index of version 2 of the outbox. Without it, and in an existing table, all lists are full ones.
+//! This needs the index `outbox_due`. If it was dropped, and in an existing table, all lists are full ones.
 
 use super::checkpoint::Checkpoint;
 use super::pending;

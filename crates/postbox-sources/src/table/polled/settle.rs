@@ -42,7 +42,7 @@ pub(super) async fn record(shared: &Shared, lease: &TableLease, changes: &Change
     let writer = HeldWriter { mapping, stream: &config.stream, relay: Some(&config.relay) };
     statements.extend(writer.upsert(&changes.held, &results.due_times()));
     if let Some(baseline) = baseline {
-        statements.extend(fence.store_baseline(&baseline));
+        statements.push(fence.store_baseline(&baseline));
     }
 
     let assignments = lease_assignments(mapping, mark);

@@ -3,7 +3,7 @@
 //!
 //! A held row, in `table_held`, tracks an event that failed, waits, is delayed or is replayed. Its `operation` (`act`
 //! in the engine) is the last admin operation that changed it. Its `row_key` (the event's origin) is the key of the row
-//! in the source table. `mapping.has_history_and_pauses` tells whether the table has the column `history`.
+//! in the source table.
 
 use crate::admin::history::{self, HISTORY_CHARS_MAX};
 use crate::table::mapping::Mapping;
@@ -17,7 +17,7 @@ const ROWS_MAX: usize = 200;
 const HELD_COLUMNS: &str = "id, replay, stream, row_key, order_key,
     state, attempts, failing, due_at, error,
     relay, changed_at, operation,
-    event_id, aggregate_type, aggregate_id, event_type, created_at";
+    event_id, aggregate_type, aggregate_id, event_type, created_at, history";
 
 /// The columns that a new result overwrites in an existing row.
 const UPDATED_COLUMNS: [&str; 7] = ["order_key", "state", "attempts", "failing", "due_at", "relay", "changed_at"];
@@ -37,13 +37,12 @@ impl HeldWriter<'_> {
     /// Inserts or updates the rows. `due_times` has the absolute due times, by event id, of delayed events and replays.
     pub(crate) fn upsert(&self, changes: &[HeldChange], due_times: &HashMap<i64, i64>) -> Vec<String> {
         let held = self.mapping.table.side_table("held");
-        let history_column = if self.mapping.has_history_and_pauses { ", history" } else { "" };
         let on_conflict = self.conflict_sql();
 
         let insert = |changes: &[HeldChange]| {
             let rows = join(changes.iter().map(|change| self.values(change, due_times)), ", ");
             format!(
-                "INSERT INTO {held} ({HELD_COLUMNS}{history_column})
+                "INSERT INTO {held} ({HELD_COLUMNS})
                  VALUES {rows}
                  {on_conflict}"
             )
@@ -63,7 +62,7 @@ impl HeldWriter<'_> {
                 let assignments = join(UPDATED_COLUMNS.map(assign), ", ");
                 format!(
                     "ON CONFLICT (id, replay, stream) DO UPDATE
-                     SET {append_history}{assignments},
+                     SET {append_history}, {assignments},
                        error = coalesce(excluded.error, table_held.error)
                      WHERE table_held.operation = excluded.operation OR excluded.state IN ('done', 'replay')"
                 )
@@ -73,20 +72,16 @@ impl HeldWriter<'_> {
                 let assignments = join(UPDATED_COLUMNS.map(assign), ", ");
                 format!(
                     "ON DUPLICATE KEY UPDATE
-                       {append_history}{assignments},
+                       {append_history}, {assignments},
                        error = if({MYSQL_APPLIES}, coalesce(VALUES(error), error), error)"
                 )
             }
         }
     }
 
-    /// The assignment that appends to `history` unless the failure repeats the last one, with a trailing comma. It comes
-    /// first, because MySQL's later assignments see the new values of earlier ones.
+    /// The assignment that appends to `history` unless the failure repeats the last one. It comes first, because
+    /// MySQL's later assignments see the new values of earlier ones.
     fn append_history_sql(&self) -> String {
-        if !self.mapping.has_history_and_pauses {
-            return String::new();
-        }
-
         match self.mapping.dialect {
             Dialect::Postgres => format!(
                 "history = CASE
@@ -94,14 +89,14 @@ impl HeldWriter<'_> {
                      IS DISTINCT FROM (table_held.state, table_held.attempts, table_held.error)
                    THEN right(concat(table_held.history, excluded.history), {HISTORY_CHARS_MAX})
                    ELSE table_held.history
-                 END, "
+                 END"
             ),
             Dialect::MySql => format!(
                 "history = if(
                    ({MYSQL_APPLIES})
                      AND NOT (VALUES(state) = state AND VALUES(attempts) = attempts AND VALUES(error) <=> error),
                    right(concat_ws('', history, VALUES(history)), {HISTORY_CHARS_MAX}),
-                   history), "
+                   history)"
             ),
         }
     }
@@ -116,7 +111,7 @@ impl HeldWriter<'_> {
             "({id}, {replay}, {stream}, {row_key}, {order_key}, \
              '{state}', {attempts}, {failing}, {due_at}, {error}, \
              {relay}, {now}, {operation}, \
-             '{event_id}', {aggregate_type}, {aggregate_id}, {event_type}, {created_at}{history})",
+             '{event_id}', {aggregate_type}, {aggregate_id}, {event_type}, {created_at}, {history})",
             id = event.id(),
             replay = event.replay(),
             stream = dialect.literal(self.stream),
@@ -152,16 +147,13 @@ impl HeldWriter<'_> {
         }
     }
 
-    /// The entry for `history` with a leading comma, or nothing if the table does not have that column yet.
+    /// SQL for the new entry in `history`. NULL unless the change is a failure.
     fn history_value(&self, change: &HeldChange) -> String {
-        if !self.mapping.has_history_and_pauses {
-            return String::new();
-        }
-        let Some((before, after)) = history::entry(change, self.relay) else { return ", NULL".into() };
+        let Some((before, after)) = history::entry(change, self.relay) else { return "NULL".into() };
 
         let dialect = self.mapping.dialect;
         format!(
-            ", concat({before}, {now}, {after})",
+            "concat({before}, {now}, {after})",
             before = dialect.literal(before),
             now = dialect.now(),
             after = dialect.literal(&after),

@@ -1,4 +1,5 @@
-//! Installs the side tables, and checks that they are there before a table is mapped.
+//! Installs the side tables, and checks that they are there before a table is mapped. Until they have all of this build's
+//! migrations, a relay waits and a command fails.
 //!
 //! The side tables are the `table_*` tables that hold the relay's state. A part is a named series of migrations.
 
@@ -13,7 +14,7 @@ use postbox_db::internal::definition::{Kind, Product, lexer};
 use postbox_db::internal::postgres::migrate::upgrade_script;
 use postbox_db::internal::sql::{Connection, Dialect, Server};
 use postbox_db::internal::{ledger, refused};
-use postbox_engine::SourceError;
+use postbox_engine::{SourceError, SourceErrorKind};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -112,27 +113,29 @@ fn unless_exists(schema: &str, existing: &str, alter: &str) -> String {
     )
 }
 
-/// What [`require`] finds in the side tables.
+/// What [`read`] finds in the side tables.
 pub(crate) struct Installed {
     /// The namespace of derived event ids, and how each stream last mapped its table.
     pub(crate) known: Known,
-    /// Whether the side tables are at version 2, which keeps a history of attempts and excludes relays that ignore pauses.
-    pub(crate) has_history_and_pauses: bool,
-    /// Whether the lease table has the column `baseline`.
-    pub(crate) has_baseline: bool,
+    /// The error for the first part that needs a migration.
+    pub(crate) outdated: Option<SourceError>,
+}
+
+impl Installed {
+    /// Fails if a part needs a migration.
+    pub(crate) fn require_current(self) -> Result<Known, SourceError> {
+        self.outdated.map_or(Ok(self.known), Err)
+    }
 }
 
 /// Checks the side tables, and maps the source table.
 pub(crate) async fn open(connection: &Connection, table: &Arc<Table>) -> Result<Arc<Mapping>, SourceError> {
-    let Installed { known, has_history_and_pauses, has_baseline } = require(connection, table).await?;
-    let mut mapping = Box::pin(Mapping::load(connection, table, &known)).await?;
-    mapping.has_history_and_pauses = has_history_and_pauses;
-    mapping.has_baseline = has_baseline;
-    Ok(Arc::new(mapping))
+    let known = read(connection, table).await?.require_current()?;
+    Box::pin(Mapping::load(connection, table, &known)).await.map(Arc::new)
 }
 
-/// Checks that this build can work with the installed side tables.
-pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
+/// Fails if the side tables are missing, damaged or too new for this build. It also works on older ones.
+pub(crate) async fn read(connection: &Connection, table: &Table) -> Result<Installed, SourceError> {
     let dialect = table.dialect();
     let schema = &*table.location.schema;
     let problem = |text: &str| refused(format!("schema {}: {text}", dialect.identifier(schema)));
@@ -140,7 +143,7 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
     let existing = connection.tables(schema).await?;
     let exists = |name: &str| existing.iter().any(|table| table == name);
 
-    let mut side_tables_version = 0;
+    let mut outdated = None;
     for part in parts(table, "outbox")? {
         let applied = if exists("migration") { connection.applied_migrations(schema, part).await? } else { Vec::new() };
         let version = ledger::verify(&applied, part, dialect.checksum()).map_err(|why| problem(&why))?;
@@ -151,9 +154,8 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
             return Err(problem(&format!("postbox's tables do not exist; hint: run `postbox migrate`{if_hidden}")));
         }
 
-        // The part has this name on MySQL too.
-        if part.name == POSTGRES.name {
-            side_tables_version = version;
+        if version < part.steps.len() as i32 {
+            outdated.get_or_insert_with(|| needs_migration(schema, part, version));
         }
     }
 
@@ -170,12 +172,17 @@ pub(crate) async fn require(connection: &Connection, table: &Table) -> Result<In
     };
     let ids = id_history::read(connection, table, identity.text(0)).await?;
     let known = Known { ids: Arc::new(ids), streams: lease::mappings(connection, table).await?.into() };
+    Ok(Installed { known, outdated })
+}
 
-    // The version of the `table_baseline` migration in the lists above.
-    let baseline_version = if dialect == Dialect::Postgres { 4 } else { 3 };
-    Ok(Installed {
-        known,
-        has_history_and_pauses: side_tables_version >= 2,
-        has_baseline: side_tables_version >= baseline_version,
-    })
+/// The error is no refusal, so that a relay tries again.
+fn needs_migration(schema: &str, part: &Part, installed: i32) -> SourceError {
+    let subject = if part.name == "outbox" { "the outbox has" } else { "the side tables have" };
+    let needed = part.steps.len();
+
+    let message = format!(
+        "schema {schema}: {subject} version {installed}, but this release of postbox needs version {needed}; hint: run \
+         `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog"
+    );
+    SourceError::new(SourceErrorKind::Unavailable, message)
 }

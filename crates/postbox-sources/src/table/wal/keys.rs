@@ -55,9 +55,10 @@ impl Keys {
         // Finds the ascending sequence that the column's default uses, or else the one that the column owns.
         // The column's default may have changed since the table was mapped.
         let read_sequence = format!(
-            "SELECT seqrelid, pg_relation_filenode(seqrelid), md5(s::text), seqstart, readable::int,
-               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({key}) FROM {table}) END,
-               {side_tables}
+            "SELECT seqrelid, pg_relation_filenode(seqrelid) AS sequence_file, md5(s::text) AS settings, seqstart,
+               readable::int AS is_drawn,
+               CASE WHEN readable THEN pg_sequence_last_value(seqrelid) ELSE (SELECT max({key}) FROM {table}) END AS highest,
+               {side_tables} AS side_tables
              FROM pg_sequence s, has_sequence_privilege(seqrelid, 'SELECT') readable
              WHERE seqincrement > 0
                AND seqrelid = coalesce(
@@ -78,13 +79,13 @@ impl Keys {
         let Some(row) = connection.query(ACTION, read_sequence).await?.pop() else { return Ok(None) };
 
         Ok(Some(Keys {
-            sequence: row.int(0)? as u32,
-            file: row.int(1)? as u32,
-            settings: row.text(2),
-            start: row.int(3)?,
-            is_drawn: row.flag(4)?,
-            highest: row.numbered_key(5),
-            side_tables: row.optional_int(6)?,
+            sequence: row.int("seqrelid")? as u32,
+            file: row.int("sequence_file")? as u32,
+            settings: row.text("settings"),
+            start: row.int("seqstart")?,
+            is_drawn: row.flag("is_drawn")?,
+            highest: row.numbered_key("highest"),
+            side_tables: row.optional_int("side_tables")?,
         }))
     }
 
@@ -324,7 +325,7 @@ pub(super) async fn stop_unless_unique(
 
     // A second write could undo the `UPDATE` in the hint.
     if refused != *baseline {
-        let mut statements = Vec::from_iter(context.lease.store_baseline(&refused));
+        let mut statements = vec![context.lease.store_baseline(&refused)];
         statements.extend(problem.map(|problem| context.store_problem(problem)));
         context.write("stop the stream", None, statements).await?;
     }

@@ -89,13 +89,9 @@ impl Context {
     }
 
     /// The statement that stores a tracker's baseline, which is the last state of the catalog in which no insert could
-    /// be missing. `None` if the tracker has a problem, because the last safe baseline must then stay. Also `None` if
-    /// the side tables cannot store a baseline; this call then keeps it in memory.
+    /// be missing. `None` if the tracker has a problem, because the last safe baseline must then stay.
     fn store_baseline(&self, tracker: &Tracker) -> Option<String> {
-        if tracker.problem.is_some() {
-            return None;
-        }
-        self.lease.store_baseline(&tracker.baseline)
+        tracker.problem.is_none().then(|| self.lease.store_baseline(&tracker.baseline))
     }
 
     /// The statement that keeps the stream stopped until `postbox recover`.

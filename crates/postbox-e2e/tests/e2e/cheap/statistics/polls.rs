@@ -100,44 +100,11 @@ fn mysql_polls_keep_the_order_of_a_row_that_is_pending_again() {
 }
 
 #[test]
-fn mysql_polls_work_before_the_migration_and_are_flat_after_it() {
-    let database = Database::mysql();
-    let folder = database.install(STDOUT);
-    // This takes the outbox back to version 1, which lacks the index that flat polls need.
-    database.sql(
-        "ALTER TABLE postbox.outbox DROP KEY outbox_due;
-         DROP PROCEDURE postbox.publish;
-         DROP PROCEDURE postbox.lock_aggregate;
-         DROP PROCEDURE postbox.check_owner;
-         DELETE FROM postbox.migration WHERE part = 'outbox' AND version >= 2",
-    );
-    enqueue(&database, &folder, "later", 500);
-
-    let relay = folder.leading_relay();
-    deliver(&database, &relay, "old.first");
-    assert!(folder.ok(&["check"]).stdout.contains("each poll reads all delayed events"));
-
-    // Writers queue up behind the migration's lock, so the migration must not wait for a long transaction.
-    let mut writer = database.begin(&publish_sql("old.second", 1));
-    assert!(folder.ok(&["migrate"]).stderr.contains("stays at version 1, because a long transaction"));
-    let run = folder.ok(&["run", "--migrate", "--", "echo", "application started"]);
-    assert!(run.stdout.contains("application started"));
-
-    writer.write_line("COMMIT;");
-    relay.stdout.wait_for("old.second");
-
-    folder.ok(&["migrate"]);
-    deliver(&database, &relay, "old.third");
-    relay.stop();
-    assert_polls_are_flat(&database, &folder.leading_relay());
-}
-
-#[test]
 fn mysql_repair_restores_the_index_of_due_events() {
     let database = Database::mysql();
     let folder = database.install(STDOUT);
     database.sql("ALTER TABLE postbox.outbox DROP KEY outbox_due");
-    assert!(folder.run(&["check"]).stdout.contains("`postbox repair` if the index was dropped"));
+    assert!(folder.run(&["check"]).stdout.contains("run `postbox repair`, and restart the relay"));
 
     folder.ok(&["repair", "--yes"]);
     assert!(!folder.ok(&["check"]).stdout.contains("outbox_due"));

@@ -9,7 +9,7 @@ use super::describe;
 use crate::admin::Finding;
 use crate::table::admin::backlog;
 use crate::table::admin::check::{
-    check_payloads, check_privileges, check_time_zone, connect, examine, failed, passed, warning, without_baseline,
+    check_payloads, check_privileges, check_time_zone, connect, examine, failed, passed, warning,
 };
 use crate::table::catalog;
 use crate::table::definition::Table;
@@ -27,23 +27,23 @@ use std::sync::Arc;
 pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Result<(), SourceError> {
     let connection = connect(table, findings).await?;
 
-    let installed = match schema::require(&connection, table).await {
-        Ok(installed) => {
-            findings.push(side_tables(table, &installed));
-            Some(installed)
+    let installed = schema::read(&connection, table).await;
+    let known = installed.as_ref().map(|installed| installed.known.clone()).unwrap_or_default();
+    let is_current = match installed.and_then(Installed::require_current) {
+        Ok(_) => {
+            findings.push(passed(format!("schema {}: postbox's tables are installed", table.location.schema)));
+            true
         }
-        // postbox's own outbox is installed together with the side tables, so there is nothing more to check.
+        // postbox's own outbox is migrated together with the side tables, so there is nothing more to check.
         Err(error) if table.is_own => return Err(error),
-        // The mapping is worth seeing before anything is installed.
+        // The mapping is worth seeing before the migration.
         Err(error) => {
             findings.push(failed(&error));
-            None
+            false
         }
     };
 
-    let known = installed.as_ref().map(|installed| installed.known.clone()).unwrap_or_default();
-    let Some(mut mapping) = examine(&connection, table, &known, findings).await else { return Ok(()) };
-    mapping.has_baseline = installed.as_ref().is_some_and(|installed| installed.has_baseline);
+    let Some(mapping) = examine(&connection, table, &known, findings).await else { return Ok(()) };
     let mapping = Arc::new(mapping);
     if !table.is_own {
         findings.extend(describe::mapping(&mapping));
@@ -77,26 +77,12 @@ pub(super) async fn run(table: &Arc<Table>, findings: &mut Vec<Finding>) -> Resu
     }
     findings.extend(storage(&connection, &mapping).await?);
 
-    if installed.is_some() {
+    if is_current {
         verify_streams(&connection, &mapping).await?;
         check_privileges(&connection, &mapping, &[]).await?;
         findings.push(passed("privileges: the relay can read events and record their delivery".into()));
     }
     Ok(())
-}
-
-/// Says whether the side tables are up to date.
-fn side_tables(table: &Table, installed: &Installed) -> Finding {
-    if !installed.has_history_and_pauses {
-        warning(
-            "pausing and the history of attempts need version 2 of the side tables",
-            "upgrade all relays, then run: postbox migrate".into(),
-        )
-    } else if !installed.has_baseline {
-        without_baseline()
-    } else {
-        passed(format!("schema {}: postbox's tables are installed", table.location.schema))
-    }
 }
 
 /// Fails if a relay would refuse to continue one of the stored streams.

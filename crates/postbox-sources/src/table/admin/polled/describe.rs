@@ -132,10 +132,10 @@ pub(super) fn pending_index(mapping: &Mapping, marker: &Marker) -> Finding {
     warning("no index finds the pending rows in order, so each poll may scan or sort the table", statement)
 }
 
-/// Warns if postbox's own outbox lacks the index of its version 2.
+/// Warns if postbox's own outbox has lost its index of due events.
 pub(super) fn due_index(mapping: &Mapping) -> Option<Finding> {
     let what = "without the index outbox_due, each poll reads all delayed events";
-    let hint = "run `postbox migrate`, or `postbox repair` if the index was dropped, and restart the relay";
+    let hint = "run `postbox repair`, and restart the relay";
     (mapping.table.is_own && !pending::has_due_index(mapping)).then(|| warning(what, hint.into()))
 }
 

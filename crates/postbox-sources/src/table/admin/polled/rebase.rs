@@ -90,12 +90,11 @@ fn restart_sql(mapping: &Mapping, stored: &Stored, kept: Option<i64>) -> [String
     // The new epoch rejects all further writes of a relay that still has the old position.
     let restart = format!(
         "UPDATE {lease}
-         SET checkpoint = {checkpoint}, start_position = {start}, epoch = epoch + 1{clear_baseline}
+         SET checkpoint = {checkpoint}, start_position = {start}, epoch = epoch + 1, baseline = NULL
          WHERE {of_stream}",
         lease = mapping.table.side_table("lease"),
         checkpoint = mapping.dialect.optional(checkpoint.as_deref()),
         start = stored.start_position.min(kept).map_or("NULL".into(), |start| start.to_string()),
-        clear_baseline = if mapping.has_baseline { ", baseline = NULL" } else { "" },
     );
 
     // Another stream's keys may be text, which `CASE` keeps from the cast.

@@ -266,18 +266,12 @@ pub(super) async fn harm_of_reuse(
         return Ok(None);
     };
 
-    let steps = rebase_steps(mapping);
     Ok(Some(format!(
-        "new rows have the {key} of earlier ones, so {harm}; hint: {steps}, which sends them with new ids; only if they \
-         are the earlier rows, run {accept} instead",
+        "new rows have the {key} of earlier ones, so {harm}; hint: run `postbox rebase`, which sends them with new ids; \
+         only if they are the earlier rows, run {accept} instead",
         key = mapping.key.label,
         accept = accept_sql(mapping, stream),
     )))
-}
-
-/// The start of a hint. A rebase finds the problem only in a stored baseline.
-pub(super) fn rebase_steps(mapping: &Mapping) -> &'static str {
-    if mapping.has_baseline { "run `postbox rebase`" } else { "run `postbox migrate`, then run `postbox rebase`" }
 }
 
 async fn has_held_event(connection: &Connection, mapping: &Mapping, stream: &str) -> Result<bool, SourceError> {

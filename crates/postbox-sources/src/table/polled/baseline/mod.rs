@@ -196,7 +196,7 @@ async fn stop(comparison: &Comparison<'_>, problem: Problem, stream: &str) -> Re
 
 /// Stores a baseline in a transaction of its own, which fails if the lease was lost.
 pub(super) async fn store(connection: &Connection, fence: &Lease, baseline: &Baseline) -> Result<(), SourceError> {
-    let store_baseline = Vec::from_iter(fence.store_baseline(baseline));
+    let store_baseline = vec![fence.store_baseline(baseline)];
     // `epoch = epoch` changes nothing. It only locks the lease row.
     fence.write(connection, "store the table's baseline", "epoch = epoch", store_baseline).await
 }
@@ -247,13 +247,13 @@ impl Structure {
     /// Also returns the last key that was drawn, if the relay may read it. Fails if the mapping is out of date.
     async fn read(connection: &Connection, mapping: &Mapping) -> Result<(Structure, Option<i64>), SourceError> {
         let row = connection.query(ACTION, structure_sql(mapping)).await?.pop().ok_or_else(table_changed)?;
-        let is_unchanged = row.flag(0)?;
-        let last_drawn = row.numbered_key(1);
-        let members = row.text(2);
-        let sequence_id = row.int(3)? as u32;
-        let sequence_file = row.int(4)? as u32;
-        let created = row.optional_int(5)?;
-        let side_tables = row.optional_int(6)?;
+        let is_unchanged = row.flag("is_unchanged")?;
+        let last_drawn = row.numbered_key("last_drawn");
+        let members = row.text("member_ids");
+        let sequence_id = row.int("sequence_id")? as u32;
+        let sequence_file = row.int("sequence_file")? as u32;
+        let created = row.optional_int("created_at")?;
+        let side_tables = row.optional_int("side_tables")?;
 
         if !is_unchanged {
             return Err(table_changed());
@@ -304,20 +304,26 @@ fn structure_sql(mapping: &Mapping) -> String {
     match dialect {
         Dialect::Postgres => format!(
             "{with_members}
-             SELECT {is_unchanged},
-               CASE WHEN has_sequence_privilege(s, 'SELECT') THEN pg_sequence_last_value(s) END,
-               (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members),
-               s,
-               pg_relation_filenode(s),
-               NULL,
-               {side_tables}
+             SELECT {is_unchanged} AS is_unchanged,
+               CASE WHEN has_sequence_privilege(s, 'SELECT') THEN pg_sequence_last_value(s) END AS last_drawn,
+               (SELECT string_agg(id::text, ' ' ORDER BY depth, id) FROM members) AS member_ids,
+               s AS sequence_id,
+               pg_relation_filenode(s) AS sequence_file,
+               NULL AS created_at,
+               {side_tables} AS side_tables
              FROM (SELECT {sequence}::oid) sequence (s)",
             side_tables = side_tables_id_sql(&mapping.table),
             with_members = catalog::members_sql(&dialect.literal(&mapping.name)),
             sequence = mapping.key_sequence().map_or("NULL".into(), |sequence| sequence.id.to_string()),
         ),
         Dialect::MySql => format!(
-            "SELECT {is_unchanged}, auto_increment - 1, '', 0, 0, unix_timestamp(create_time), NULL
+            "SELECT {is_unchanged} AS is_unchanged,
+               auto_increment - 1 AS last_drawn,
+               '' AS member_ids,
+               0 AS sequence_id,
+               0 AS sequence_file,
+               unix_timestamp(create_time) AS created_at,
+               NULL AS side_tables
              FROM information_schema.tables
              WHERE table_schema = {schema} AND table_name = {table}",
             schema = dialect.literal(&mapping.description.schema),

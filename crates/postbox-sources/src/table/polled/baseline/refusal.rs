@@ -70,9 +70,8 @@ impl Problem {
             Problem::KeysReused => keys::harm_of_reuse(connection, mapping, stream).await,
             Problem::SequenceBehind(behind) => Ok(Some(behind.message.clone())),
             Problem::RowsSkipped(_) => Ok(Some(format!(
-                "rows were written while its sequence was behind, so they would never be sent; hint: {rebase}, which \
-                 sends them; only if they were already sent, run {accept} instead",
-                rebase = keys::rebase_steps(mapping),
+                "rows were written while its sequence was behind, so they would never be sent; hint: run `postbox rebase`, \
+                 which sends them; only if they were already sent, run {accept} instead",
                 accept = accept_sql(mapping, stream),
             ))),
         }

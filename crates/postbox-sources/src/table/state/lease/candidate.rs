@@ -4,14 +4,14 @@
 //! A term is one unbroken hold on the lease, and `epoch` is its number. `Told` says what the relay is configured to
 //! send to: `Place` is a real sink, `Print` is stdout by choice, and `Nothing` is no sink.
 
-use super::fence::{Lease, Remembered};
+use super::fence::Lease;
 use super::stored::{self, CrashHistory, Stored, remaining_sql};
 use crate::config::{SourceConfig, Told};
 use crate::error::sink_not_configured;
+use crate::shared::lease::Holder;
 use crate::table::mapping::Mapping;
 use postbox_db::internal::sql::Connection;
 use postbox_engine::SourceError;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 /// One relay's view of one stream's lease.
@@ -21,9 +21,6 @@ pub(crate) struct Candidate<'a> {
     pub(crate) config: &'a SourceConfig,
     /// Identifies this process, because two relays may have the same name.
     pub(crate) holder: &'a str,
-    /// Keeps the baseline, the facts about the table that the stream relies on, if the lease table has no column for
-    /// it.
-    pub(crate) remembered: &'a Remembered,
 }
 
 /// What a lease row records about its stream's mapping, as SQL values.
@@ -49,7 +46,11 @@ impl MappingColumns {
     }
 }
 
-impl Candidate<'_> {
+impl<'a> Candidate<'a> {
+    pub(crate) fn new(holder: &'a Holder, connection: &'a Connection, mapping: &'a Mapping) -> Candidate<'a> {
+        Candidate { connection, mapping, config: &holder.config, holder: &holder.id }
+    }
+
     /// Reads the stream's row, after checking that this relay may serve the stream. `None` if the stream is new.
     pub(crate) async fn find(&self) -> Result<Option<Stored>, SourceError> {
         let stored = stored::find(self.connection, self.mapping, &self.config.stream).await?;
@@ -107,16 +108,11 @@ impl Candidate<'_> {
     /// afterwards, when no former owner can change it any more.
     pub(crate) async fn take(&self, stored: &Stored) -> Result<Option<(Lease, Stored)>, SourceError> {
         let lease = self.next_lease(stored);
-        let remembered = self.remembered_baseline();
 
         // MySQL has no RETURNING, so reading the row back shows whether the update has applied.
-        self.connection.query("acquire the lease", self.take_sql(stored, &lease, remembered.as_deref())).await?;
-        let Some(mut taken) = stored::read(self.connection, self.mapping, &lease.owned).await?.pop() else {
-            return Ok(None);
-        };
-
-        taken.baseline = taken.baseline.or(remembered);
-        Ok(Some((lease, taken)))
+        self.connection.query("acquire the lease", self.take_sql(stored, &lease)).await?;
+        let taken = stored::read(self.connection, self.mapping, &lease.owned).await?.pop();
+        Ok(taken.map(|taken| (lease, taken)))
     }
 
     /// The lease that this relay has if its term follows that of `stored`.
@@ -129,11 +125,6 @@ impl Candidate<'_> {
             epoch = stored.epoch + 1,
             holder = dialect.literal(self.holder),
         );
-        let remembered = if mapping.has_baseline {
-            None
-        } else {
-            Some((self.remembered.clone(), mapping.known.ids.identity.clone()))
-        };
 
         Lease {
             table: mapping.table.side_table("lease"),
@@ -142,35 +133,16 @@ impl Candidate<'_> {
             duration: self.config.lease.as_micros() as i64,
             crashes: self.count_crash(stored),
             dialect,
-            remembered,
         }
-    }
-
-    /// The baseline that an earlier term has kept in memory, if it still applies.
-    fn remembered_baseline(&self) -> Option<String> {
-        let mut remembered = self.remembered.lock().unwrap_or_else(PoisonError::into_inner);
-
-        // After `postbox migrate`, the baseline moves into the table.
-        let kept = if self.mapping.has_baseline { remembered.take()? } else { remembered.clone()? };
-
-        // `postbox rebase` changes the namespace of derived event ids. A baseline from before the rebase is void.
-        (kept.namespace == self.mapping.known.ids.identity).then_some(kept.json)
     }
 
     /// The update that begins the next term. It applies only if no other term has begun since `stored` was read, and the
     /// lease is free, is this relay's own, or belongs to a relay that is evicted.
-    fn take_sql(&self, stored: &Stored, lease: &Lease, remembered: Option<&str>) -> String {
+    fn take_sql(&self, stored: &Stored, lease: &Lease) -> String {
         let mapping = self.mapping;
         let dialect = mapping.dialect;
         let Lease { table, now, duration, crashes, .. } = lease;
         let MappingColumns { marker, pending, deletes, mapped_fields } = MappingColumns::new(mapping);
-
-        let move_baseline = match remembered {
-            Some(json) if mapping.has_baseline => {
-                format!(", baseline = coalesce(baseline, {json})", json = dialect.literal(json))
-            }
-            _ => String::new(),
-        };
 
         format!(
             "UPDATE {table}
@@ -179,7 +151,7 @@ impl Candidate<'_> {
                marker = {marker}, pending = {pending}, deletes = {deletes}, mapped_fields = '{mapped_fields}',
                has_sink = {has_sink},
                crashes = {crashed_relays}, suspect = {suspect}, suspect_crashes = {suspect_crashes},
-               in_flight = NULL{move_baseline}
+               in_flight = NULL
              WHERE stream = {stream}
                AND epoch = {epoch}
                AND ({remaining} IS NULL OR holder = {holder} OR {evicts})",
@@ -220,7 +192,7 @@ impl Candidate<'_> {
 
 /// Stores why this process cannot start the stream, for `postbox status`, unless another relay is running it.
 pub(crate) async fn store_error(candidate: &Candidate<'_>, error: &SourceError) {
-    let Candidate { connection, mapping, config, holder, .. } = candidate;
+    let Candidate { connection, mapping, config, holder } = candidate;
     let update_error = format!(
         "UPDATE {leases}
          SET error = {message}

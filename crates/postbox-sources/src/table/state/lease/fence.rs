@@ -11,19 +11,7 @@ use postbox_db::internal::admin::pause::PAUSE;
 use postbox_db::internal::sql::{Connection, Dialect};
 use postbox_engine::SourceError;
 use serde::Serialize;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-
-/// Keeps a stream's baseline between lease terms, for side tables that cannot store it yet.
-pub(crate) type Remembered = Arc<Mutex<Option<RememberedBaseline>>>;
-
-#[derive(Clone)]
-pub(crate) struct RememberedBaseline {
-    pub(super) json: String,
-    /// The namespace of derived event ids when the baseline was kept. `postbox rebase` changes it, which voids the
-    /// baseline.
-    pub(super) namespace: String,
-}
 
 /// An acquired lease.
 pub(crate) struct Lease {
@@ -37,8 +25,6 @@ pub(crate) struct Lease {
     pub(super) duration: i64,
     pub(crate) crashes: CrashHistory,
     pub(super) dialect: Dialect,
-    /// Where the baseline goes, and with which namespace, if the lease table has no column for it.
-    pub(super) remembered: Option<(Remembered, String)>,
 }
 
 impl Lease {
@@ -69,18 +55,12 @@ impl Lease {
         Ok(Renewal { operation: row.int(0)?, now: row.int(1)? })
     }
 
-    /// The statement that stores a baseline, for [`Lease::write`]. `None` if it is kept in memory instead.
-    pub(crate) fn store_baseline(&self, baseline: &impl Serialize) -> Option<String> {
-        let json = serde_json::to_string(baseline).expect("strings and numbers always serialize");
-        if let Some((remembered, namespace)) = &self.remembered {
-            let kept = RememberedBaseline { json, namespace: namespace.clone() };
-            *remembered.lock().unwrap_or_else(PoisonError::into_inner) = Some(kept);
-            return None;
-        }
-
+    /// The statement that stores a baseline, for [`Lease::write`].
+    pub(crate) fn store_baseline(&self, baseline: &impl Serialize) -> String {
         let Lease { table, owned, .. } = self;
-        let json = self.dialect.literal(&json);
-        Some(format!("UPDATE {table} SET baseline = {json} WHERE {owned}"))
+        let json = serde_json::to_string(baseline).expect("strings and numbers always serialize");
+
+        format!("UPDATE {table} SET baseline = {json} WHERE {owned}", json = self.dialect.literal(&json))
     }
 
     /// A statement that fails if `rows`, which follows `FROM`, selects any. Plain SQL cannot raise an error, so the

@@ -12,7 +12,7 @@ mod stored;
 mod takeover;
 
 pub(crate) use candidate::{Candidate, store_error};
-pub(crate) use fence::{Lease, Remembered, is_paused, release};
+pub(crate) use fence::{Lease, is_paused, release};
 pub(super) use stored::mappings;
-pub(crate) use stored::{Stored, find, other_streams, read, streams};
+pub(crate) use stored::{Stored, find, has_sink, other_streams, read, streams};
 pub(crate) use takeover::{announce, held};

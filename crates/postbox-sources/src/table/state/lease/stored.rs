@@ -65,41 +65,40 @@ pub(crate) async fn read(
 ) -> Result<Vec<Stored>, SourceError> {
     let read_leases = format!(
         "SELECT stream, source_table, marker, mapped_fields, has_sink,
-           epoch, owner, holder, {remaining}, error,
+           epoch, owner, holder, {remaining} AS remaining, error,
            settled_at, start_position, checkpoint,
            crashes, suspect, suspect_crashes, in_flight,
-           pending, deletes, {baseline}
+           pending, deletes, baseline
          FROM {leases}
          WHERE {condition}
          ORDER BY stream",
         remaining = remaining_sql(mapping),
-        baseline = if mapping.has_baseline { "baseline" } else { "NULL" },
         leases = mapping.table.side_table("lease"),
     );
     let stored = |row: &Row| {
         Ok(Stored {
-            stream: row.text(0),
-            source_table: row.text(1),
-            marker: row.optional_string(2),
-            mapped_fields: row.text(3),
-            has_sink: row.flag(4)?,
-            epoch: row.int(5)?,
-            owner: row.optional_string(6),
-            holder: row.optional_string(7),
-            remaining: row.optional_int(8)?.map(|micros| Duration::from_micros(micros.unsigned_abs())),
-            error: row.optional_string(9),
-            settled_at: row.optional_int(10)?,
-            start_position: row.optional_int(11)?,
-            checkpoint: row.optional_string(12),
+            stream: row.text("stream"),
+            source_table: row.text("source_table"),
+            marker: row.optional_string("marker"),
+            mapped_fields: row.text("mapped_fields"),
+            has_sink: row.flag("has_sink")?,
+            epoch: row.int("epoch")?,
+            owner: row.optional_string("owner"),
+            holder: row.optional_string("holder"),
+            remaining: row.optional_int("remaining")?.map(|micros| Duration::from_micros(micros.unsigned_abs())),
+            error: row.optional_string("error"),
+            settled_at: row.optional_int("settled_at")?,
+            start_position: row.optional_int("start_position")?,
+            checkpoint: row.optional_string("checkpoint"),
             crashes: CrashHistory {
-                relays: row.int(13)? as u32,
-                suspect: row.optional_string(14),
-                blamed: row.int(15)? as u32,
+                relays: row.int("crashes")? as u32,
+                suspect: row.optional_string("suspect"),
+                blamed: row.int("suspect_crashes")? as u32,
             },
-            in_flight: row.optional_string(16),
-            pending: row.optional_string(17),
-            deletes: row.flag(18)?,
-            baseline: row.optional_string(19),
+            in_flight: row.optional_string("in_flight"),
+            pending: row.optional_string("pending"),
+            deletes: row.flag("deletes")?,
+            baseline: row.optional_string("baseline"),
         })
     };
 
@@ -116,6 +115,18 @@ pub(crate) async fn mappings(connection: &Connection, table: &Table) -> Result<V
         mappings.retain(|(source_table, _)| *source_table == wal_source(wal));
     }
     Ok(mappings)
+}
+
+/// Whether the stream has run with a configured sink. `retire` also deletes that record.
+pub(crate) async fn has_sink(connection: &Connection, table: &Table, stream: &str) -> Result<bool, SourceError> {
+    let find_lease = format!(
+        "SELECT 1
+         FROM {leases}
+         WHERE stream = {stream} AND has_sink <> 0",
+        leases = table.side_table("lease"),
+        stream = table.dialect().literal(stream),
+    );
+    Ok(!connection.query("read the lease", find_lease).await?.is_empty())
 }
 
 /// The streams that read this table with this marker.

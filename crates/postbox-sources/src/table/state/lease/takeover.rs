@@ -21,7 +21,7 @@ pub(crate) async fn announce(connection: &Connection, table: &Table, holder: &st
         return Ok(false);
     }
 
-    let is_supported = presence::is_supported_sql(&table.side_table("lease"), presence::LEASE_COLUMNS);
+    let is_supported = presence::is_supported_sql();
     // The query returns a row only if early takeover is supported.
     if connection.query(ANNOUNCING, is_supported).await?.is_empty() {
         return Ok(false);
@@ -58,7 +58,7 @@ impl Candidate<'_> {
 pub(crate) async fn held(connection: &Connection, mapping: &Mapping) -> Result<Vec<HeldLease>, SourceError> {
     let is_postgres = mapping.dialect == Dialect::Postgres;
     let read_held = format!(
-        "SELECT stream, {remaining}, duration, {takeover}
+        "SELECT stream, {remaining} AS remaining, duration, {takeover} AS takeover
          FROM {leases} l
          WHERE {remaining} IS NOT NULL",
         remaining = remaining_sql(mapping),
@@ -69,12 +69,12 @@ pub(crate) async fn held(connection: &Connection, mapping: &Mapping) -> Result<V
     // A table's stream has a single shard, whose number is 0.
     let lease = |row: &Row| {
         Ok(HeldLease {
-            stream: row.text(0),
+            stream: row.text("stream"),
             shard: 0,
-            remaining: micros(row.optional_int(1)?),
-            duration: micros(row.optional_int(2)?),
+            remaining: micros(row.optional_int("remaining")?),
+            duration: micros(row.optional_int("duration")?),
             takeover: if is_postgres {
-                presence::takeover(row.optional_string(3).as_deref())
+                presence::takeover(row.optional_string("takeover").as_deref())
             } else {
                 Takeover::Unsupported
             },

@@ -37,7 +37,7 @@ pub(crate) enum Adopter<'a> {
 /// Records which database this is, unless that is known, so that even a dump from before the first relay is noticed.
 pub(crate) async fn record_origin(connection: &Connection, table: &Table) -> Result<(), SourceError> {
     // Damaged side tables are for `check` and the relay to report.
-    let Ok(installed) = schema::require(connection, table).await else { return Ok(()) };
+    let Ok(installed) = schema::read(connection, table).await else { return Ok(()) };
     let history = &installed.known.ids;
     if history.origins().next().is_some() {
         return Ok(());

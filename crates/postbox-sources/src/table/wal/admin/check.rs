@@ -4,7 +4,6 @@ use crate::admin::Finding;
 use crate::shared::size_limit::UNLIMITED;
 use crate::table::admin::check::{
     check_payloads, check_privileges, check_time_zone, connect, describe_columns, examine, failed, passed, warning,
-    without_baseline,
 };
 use crate::table::admin::{Session, backlog};
 use crate::table::definition::{Table, Wal};
@@ -26,9 +25,9 @@ pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Fin
     };
     findings.push(replication);
 
-    // The mapping is worth seeing before anything is installed. `schema::open` reports missing side tables below.
+    // The mapping is worth seeing before the migration. `schema::open` reports missing or older side tables below.
     // `known` is what those tables tell a mapping, such as the namespace of derived ids.
-    let known = schema::require(&connection, table).await.map(|installed| installed.known).unwrap_or_default();
+    let known = schema::read(&connection, table).await.map(|installed| installed.known).unwrap_or_default();
     for outbox in wal.tables() {
         let Some(mapping) = examine(&connection, &outbox, &known, findings).await else { return Ok(()) };
         findings.push(passed(format!("table {}: its inserts are read from the WAL", mapping.description.label())));
@@ -55,9 +54,6 @@ pub(super) async fn source(table: &Arc<Table>, wal: &Wal, findings: &mut Vec<Fin
     let wal_tables = [table.wal_table("slot"), table.wal_table("event")];
     check_privileges(&connection, &copies, &wal_tables).await?;
     findings.push(passed(format!("schema {}: postbox's tables are installed and writable", table.location.schema)));
-    if !copies.has_baseline {
-        findings.push(without_baseline());
-    }
     Ok(())
 }
 
