@@ -2,6 +2,10 @@
 -- Every table has a primary key, because a publication may cover all tables.
 
 -- One row per stream.
+--
+-- `timeline` has the server's timeline, then the id of the transaction that last changed the row, then the stream's
+-- checkpoint, separated by spaces. If that id is not the row's `xmin`, logical replication has brought the checkpoint from
+-- another server.
 CREATE TABLE {schema}.wal_slot (
   stream        text    PRIMARY KEY,
   slot          text    NOT NULL UNIQUE,
