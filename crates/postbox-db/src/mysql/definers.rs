@@ -9,7 +9,7 @@ use crate::admin::Finding;
 use crate::definition::{Kind, Object};
 use crate::names::quote_mysql as quote;
 use mysql_async::prelude::Queryable;
-use mysql_async::{Conn, Error};
+use mysql_async::{Conn, Error, Row};
 use postbox_engine::{Level, SourceError};
 use std::collections::BTreeSet;
 
@@ -22,16 +22,15 @@ const NO_SUCH_GRANT: u16 = 1141;
 /// Operators replace these functions to change a setting. Only an administrator may read their bodies.
 const SETTINGS: [&str; 2] = ["inbox_retention", "request_retention"];
 
-/// Each selects the kind, the name, the definer and whether the object uses no table. They are separate queries, because
-/// the collations of these views differ.
+/// They are separate queries, because the collations of these views differ.
 const QUERIES: [&str; 3] = [
-    "SELECT routine_type, routine_name, definer, sql_data_access = 'NO SQL'
+    "SELECT routine_type AS kind, routine_name AS name, definer AS defined_by, sql_data_access = 'NO SQL' AS uses_no_table
      FROM information_schema.routines
      WHERE routine_schema = ? AND security_type = 'DEFINER' AND definer <> ?",
-    "SELECT 'VIEW', table_name, definer, FALSE
+    "SELECT 'VIEW' AS kind, table_name AS name, definer AS defined_by, FALSE AS uses_no_table
      FROM information_schema.views
      WHERE table_schema = ? AND security_type = 'DEFINER' AND definer <> ?",
-    "SELECT 'EVENT', event_name, definer, FALSE
+    "SELECT 'EVENT' AS kind, event_name AS name, definer AS defined_by, FALSE AS uses_no_table
      FROM information_schema.events
      WHERE event_schema = ? AND definer <> ?",
 ];
@@ -174,12 +173,18 @@ fn keyword(kind: Kind) -> &'static str {
 
 /// Those of the `expected` objects that run as another account than the present one.
 async fn defined_by_others(conn: &mut Conn, database: &str, expected: &[Object]) -> mysql_async::Result<Vec<Defined>> {
+    const SELECTED: &str = "each query selects this column";
+
     let user: String = conn.query_first("SELECT current_user()").await?.unwrap_or_default();
 
     let mut defined = Vec::new();
     for sql in QUERIES {
-        let rows: Vec<(String, String, String, bool)> = conn.exec(sql, (database, &user)).await?;
-        for (kind, name, definer, uses_no_table) in rows {
+        for row in conn.exec::<Row, _, _>(sql, (database, &user)).await? {
+            let kind: String = row.get("kind").expect(SELECTED);
+            let name: String = row.get("name").expect(SELECTED);
+            let definer = row.get("defined_by").expect(SELECTED);
+            let uses_no_table = row.get("uses_no_table").expect(SELECTED);
+
             let object = expected.iter().find(|object| object.name == name && keyword(object.kind) == kind);
             defined.extend(object.map(|object| Defined { object: object.clone(), definer, uses_no_table }));
         }

@@ -167,16 +167,16 @@ pub async fn check(url: &PostgresUrl, schema: &str) -> Result<Option<Finding>, S
 
     let rows = query(&session, &grants_sql(&objects)).await?;
     let grant = |row: &Row| Grant {
-        target: match row.get(0) {
+        target: match row.get("target") {
             "relation" => Target::Relation,
             "columns" => Target::Columns,
             _ => Target::Function,
         },
-        name: row.get(1),
-        object: row.get(2),
-        role: row.get(3),
-        privileges: row.get(4),
-        is_open: row.get(5),
+        name: row.get("name"),
+        object: row.get("object"),
+        role: row.get("role"),
+        privileges: row.get("privileges"),
+        is_open: row.get("is_open"),
     };
     Ok(finding(schema, &Vec::from_iter(rows.iter().map(grant))))
 }
@@ -224,13 +224,13 @@ fn grants_sql(objects: &Objects<'_>) -> String {
            WHERE a.grantee <> proowner
          )
          SELECT target, name, object,
-           CASE WHEN grantee = 0 THEN '{PUBLIC}' ELSE grantee::regrole::text END,
-           string_agg(privilege, ', ' ORDER BY privilege),
+           CASE WHEN grantee = 0 THEN '{PUBLIC}' ELSE grantee::regrole::text END AS role,
+           string_agg(privilege, ', ' ORDER BY privilege) AS privileges,
            CASE
              WHEN grantee <> 0 THEN grantee IN (SELECT oid FROM api)
              WHEN EXISTS (SELECT FROM api) THEN true
              ELSE target <> 'function' AND has_schema_privilege('public', {namespace}, 'USAGE')
-           END
+           END AS is_open
          FROM granted
          GROUP BY target, name, object, grantee"
     )
