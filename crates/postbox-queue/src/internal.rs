@@ -11,7 +11,6 @@ pub use crate::operations::editor::{COMMAND_PAUSE_REASON, RosterEditor, TakeBack
 pub use crate::operations::lists::Lists;
 pub use crate::operations::relocation::{Relocation, Stage, wait_until_delivered};
 pub use crate::operations::rename::{RenamePlan, RenameRequest};
-pub use crate::operations::resolve::REUSED_ID;
 pub use crate::operations::status::{ConsumerStatus, HandlerPause};
 pub use crate::receive::broker::health::ReceiverProblem;
 pub use crate::receive::broker::receiver::{Receiver, ReceiverOptions};
@@ -29,9 +28,10 @@ pub use crate::roster::declaration::{Declaration, DeclarerKind, Options};
 pub use crate::roster::heartbeats::SILENCE_MAX;
 pub use crate::roster::list::Roster;
 pub use crate::roster::write::OwnDeclaration;
+pub use crate::store::event::REUSED_ID;
 pub use crate::store::topics::Seek;
 pub use crate::store::writer::Writer;
-pub use crate::workers::{Running, WorkerStatus};
+pub use crate::workers::{Running, Work, WorkerStatus};
 
 pub mod advice {
     pub use crate::receive::advice::*;

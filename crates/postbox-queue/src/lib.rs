@@ -1,5 +1,5 @@
 //! The consumer side of postbox: the queue in a consumer's database, on PostgreSQL and MySQL. The queue's rules are SQL, in
-//! `crates/postbox/schema`, and `database` connects to any version of them. The other modules follow an event's path:
+//! `crates/postbox/schema`, and `database` connects to its tables. The other modules follow an event's path:
 //!
 //! 1. `receive` takes the event from a broker or from a stream, for the consumers that the `roster` lists.
 //! 2. `store` adds it to each consumer's queue. A lane there holds one aggregate's events in order.

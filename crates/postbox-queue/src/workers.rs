@@ -109,28 +109,28 @@ impl Queue {
         let silence = SILENCE_MAX.as_secs();
         // `queue_applied` has one row for each batch on PostgreSQL, and one for each event on MySQL.
         let applied = if self.dialect == Dialect::Postgres { "sum(cardinality(event_ids))" } else { "count(*)" };
-        // The last column is 1 if a lane has been due for `SILENCE_MAX`.
+        // `needs_worker` is 1 if a lane has been due for `SILENCE_MAX`.
         let read_totals = format!(
             "SELECT
-               (SELECT failures FROM {schema}.queue_counter WHERE consumer = {name}),
-               (SELECT ignored FROM {schema}.queue_counter WHERE consumer = {name}),
+               (SELECT failures FROM {schema}.queue_counter WHERE consumer = {name}) AS failures,
+               (SELECT ignored FROM {schema}.queue_counter WHERE consumer = {name}) AS ignored,
                (SELECT {applied}
                 FROM {schema}.queue_applied
-                WHERE consumer = {name} AND applied_at > {now} - INTERVAL '{RATE_WINDOW_S}' SECOND),
+                WHERE consumer = {name} AND applied_at > {now} - INTERVAL '{RATE_WINDOW_S}' SECOND) AS applied,
                (SELECT 1
                 FROM {schema}.queue_lane
                 WHERE consumer = {name} AND due_at < {now} - INTERVAL '{silence}' SECOND
                 ORDER BY due_at
-                LIMIT 1)"
+                LIMIT 1) AS needs_worker"
         );
 
         let rows = self.query(ACTION, read_totals).await?;
         let row = &rows[0];
         Ok(Work {
-            failures: row.int(0)?.unsigned_abs(),
-            ignored: row.int(1)?.unsigned_abs(),
-            rate: row.int(2)? as f64 / f64::from(RATE_WINDOW_S),
-            needs_worker: row.flag(3)?,
+            failures: row.int("failures")?.unsigned_abs(),
+            ignored: row.int("ignored")?.unsigned_abs(),
+            rate: row.int("applied")? as f64 / f64::from(RATE_WINDOW_S),
+            needs_worker: row.flag("needs_worker")?,
             ..Work::default()
         })
     }
@@ -142,7 +142,7 @@ impl Queue {
         let uptime = self.age_sql("started_at");
         let last_seen = self.age_sql("seen_at");
         format!(
-            "SELECT {id}, name, concurrency, {uptime}, {last_seen}, held, coalesce(timeout_ms, 0)
+            "SELECT {id} AS id, name, concurrency, held, timeout_ms, {uptime} AS uptime, {last_seen} AS last_seen
              FROM {schema}.queue_worker
              WHERE consumer = {name}
              ORDER BY name"
@@ -152,13 +152,16 @@ impl Queue {
     /// Selects an [`OpenLease`] for each lease without an outcome, with the first event of its first lane.
     fn open_leases_sql(&self, name: &str) -> String {
         let schema = &self.schema;
-        let ids = ["s.id", "s.worker", "e.event_id"].map(|column| self.uuid_text_sql(column)).join(", ");
+        let id = self.uuid_text_sql("s.id");
+        let worker = self.uuid_text_sql("s.worker");
+        let event_id = self.uuid_text_sql("e.event_id");
+
         // On PostgreSQL, a lease lists its `lanes` and the first event id in each (`firsts`). On MySQL, a lane names
         // its lease and its first event (`head`). A lease from `take` has no `taken_at` there, so its start is computed
         // from its expiry.
         match self.dialect {
             Dialect::Postgres => format!(
-                "SELECT {ids}, e.event_type, {age}
+                "SELECT {id} AS id, {worker} AS worker, {event_id} AS event_id, e.event_type, {age} AS age
                  FROM {schema}.queue_lease s
                  CROSS JOIN LATERAL (
                    SELECT event_id, event_type
@@ -166,11 +169,11 @@ impl Queue {
                    WHERE consumer = s.consumer AND lane = s.lanes[1] AND id = s.firsts[1]
                    LIMIT 1
                  ) e
-                 WHERE s.consumer = {name} AND s.state IN ('open', 'started')",
+                 WHERE s.consumer = {name} AND concat(s.state) = 'open'",
                 age = self.age_sql("s.taken_at")
             ),
             Dialect::MySql => format!(
-                "SELECT {ids}, e.event_type, {age}
+                "SELECT {id} AS id, {worker} AS worker, {event_id} AS event_id, e.event_type, {age} AS age
                  FROM {schema}.queue_lease s
                  STRAIGHT_JOIN {schema}.queue_consumer c ON c.consumer = s.consumer
                  STRAIGHT_JOIN {schema}.queue_lane l ON l.consumer = s.consumer
@@ -190,19 +193,20 @@ impl Queue {
     }
 }
 
-fn age(row: &Row, column: usize) -> Result<Duration, SourceError> {
+fn age(row: &Row, column: &str) -> Result<Duration, SourceError> {
     Ok(Duration::from_micros(row.micros(column)?.unwrap_or_default().unsigned_abs()))
 }
 
 fn read_worker(row: &Row) -> Result<WorkerStatus, SourceError> {
     Ok(WorkerStatus {
-        id: row.text(0),
-        name: row.text(1),
-        concurrency: row.int(2)?.unsigned_abs(),
-        uptime: age(row, 3)?,
-        last_seen: age(row, 4)?,
-        timeout: Duration::from_millis(row.int(6)?.unsigned_abs()),
-        held: serde_json::from_str(&row.text(5)).unwrap_or_default(), // one worker's mistake must not hide the others
+        id: row.text("id"),
+        name: row.text("name"),
+        concurrency: row.int("concurrency")?.unsigned_abs(),
+        uptime: age(row, "uptime")?,
+        last_seen: age(row, "last_seen")?,
+        timeout: Duration::from_millis(row.int("timeout_ms")?.unsigned_abs()),
+        // One worker's mistake must not hide the others.
+        held: serde_json::from_str(&row.text("held")).unwrap_or_default(),
     })
 }
 
@@ -218,11 +222,11 @@ struct OpenLease {
 impl OpenLease {
     fn read(row: &Row) -> Result<OpenLease, SourceError> {
         Ok(OpenLease {
-            id: row.text(0),
-            worker: row.optional_string(1).filter(|id| !id.is_empty()),
-            event_id: row.text(2),
-            event_type: row.text(3),
-            age: age(row, 4)?,
+            id: row.text("id"),
+            worker: row.optional_string("worker").filter(|id| !id.is_empty()),
+            event_id: row.text("event_id"),
+            event_type: row.text("event_type"),
+            age: age(row, "age")?,
         })
     }
 

@@ -7,7 +7,7 @@ use crate::config::{Database, Settings};
 use crate::failure::with_causes;
 use postbox_db::internal::location::Database as Product;
 use postbox_engine::SourceError;
-use postbox_queue::internal::expiry::{self, GRACE, RUN_HINT, SLICE, overdue};
+use postbox_queue::internal::expiry::{self, GRACE, SLICE, overdue};
 use postbox_sources::Location;
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::service_tables;
@@ -98,7 +98,7 @@ pub(crate) async fn check(location: &Location) -> Result<Vec<Finding>, SourceErr
         Product::Postgres(_) | Product::MySql => expiry::check(location).await,
         Product::Sqlite(path) => {
             let tables = service_tables::overdue(path, location.schema.clone(), GRACE).await?;
-            Ok(tables.into_iter().map(|table| overdue(table, RUN_HINT)).collect())
+            Ok(tables.into_iter().map(overdue).collect())
         }
         _ => Ok(Vec::new()),
     }

@@ -10,9 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use tokio::sync::{Mutex, OnceCell};
 
-/// The version of the part `inbox` that adds the table `inbox_horizon`.
-const HORIZONS_VERSION: i32 = 3;
-
 /// A page whose rows are too large together is divided by this, so that few queries find a size that fits.
 pub(crate) const PAGE_SHRINK_FACTOR: usize = 8;
 
@@ -30,7 +27,6 @@ pub struct Link {
     /// By consumer, the types of which the database knows that they have arrived.
     pub(crate) arrived: std::sync::Mutex<HashMap<String, HashSet<String>>>,
     has_ledger: AtomicBool,
-    has_horizon_table: AtomicBool,
     is_verified: AtomicBool,
 }
 
@@ -55,7 +51,6 @@ impl Link {
             new_until: std::sync::Mutex::default(),
             arrived: std::sync::Mutex::default(),
             has_ledger: false.into(),
-            has_horizon_table: false.into(),
             is_verified: false.into(),
         })
     }
@@ -110,23 +105,7 @@ impl Link {
             self.has_ledger.store(true, Relaxed);
         }
 
-        Ok(self.query("read the queue's version", self.queue.version_sql()).await?[0].int(0)? as i32)
-    }
-
-    /// An inbox can be installed without a queue, and so has a version of its own.
-    pub(crate) async fn has_horizon_table(&self) -> Result<bool, SourceError> {
-        if !self.has_horizon_table.load(Relaxed) {
-            let find_version = format!(
-                "SELECT 1
-                 FROM {schema}.migration
-                 WHERE part = 'inbox' AND version = {HORIZONS_VERSION}",
-                schema = self.queue.schema,
-            );
-            let rows = self.query("read the inbox's version", find_version).await?;
-            self.has_horizon_table.store(!rows.is_empty(), Relaxed);
-        }
-
-        Ok(self.has_horizon_table.load(Relaxed))
+        Ok(self.query("read the queue's version", self.queue.version_sql("queue")).await?[0].int(0)? as i32)
     }
 
     /// Fails unless the database has a queue in which this build can store events safely.

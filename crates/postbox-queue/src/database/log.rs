@@ -41,7 +41,7 @@ impl Queue {
     /// removal outlives its consumer.
     pub(crate) async fn read_records(&self, condition: &str, limit: usize) -> Result<Vec<Record>, SourceError> {
         let read_records = format!(
-            "SELECT id, {at}, verb, consumer, selection, events, who, why
+            "SELECT id, {at} AS at_us, verb, consumer, selection, events, who, why
              FROM {schema}.queue_operation
              WHERE ({ours} OR verb IN ('remove', 'lapse')) AND {condition}
              ORDER BY id DESC
@@ -53,14 +53,14 @@ impl Queue {
         );
         let record = |row: &Row| {
             Ok(Record {
-                id: row.int(0)?,
-                at: row.micros(1)?.map(rfc3339).unwrap_or_default(),
-                verb: row.text(2),
-                stream: row.text(3),
-                selection: row.text(4),
-                events: row.int(5)?,
-                who: row.text(6),
-                why: row.optional_string(7),
+                id: row.int("id")?,
+                at: row.micros("at_us")?.map(rfc3339).unwrap_or_default(),
+                verb: row.text("verb"),
+                stream: row.text("consumer"),
+                selection: row.text("selection"),
+                events: row.int("events")?,
+                who: row.text("who"),
+                why: row.optional_string("why"),
             })
         };
         self.query("read the log of operations", read_records).await?.iter().map(record).collect()

@@ -1,11 +1,10 @@
 //! Reaches the queue's tables.
 //!
-//! - `queue` knows the tables' version and SQL dialect, and runs the statements of commands.
+//! - `queue` knows the tables' SQL dialect, and runs the statements of commands. `version` refuses an older schema.
 //! - `link` is the connection that stores events, and `cache` is what that connection keeps between batches.
 //! - `log` records what operators have done.
 
 pub(crate) mod cache;
-pub(crate) mod columns;
 pub(crate) mod link;
 pub(crate) mod log;
 pub(crate) mod queue;

@@ -1,21 +1,18 @@
 //! The queue's tables in one database: whether they are usable, and the SQL that differs between PostgreSQL and MySQL.
 
 use postbox_db::internal::location::Location;
-use postbox_db::internal::sql::{ColumnKind, Connection, Dialect, Purpose, Row, Server};
+use postbox_db::internal::sql::{Column, ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use postbox_db::internal::{ledger, refused};
 use postbox_engine::SourceError;
 use std::sync::{Arc, Mutex, PoisonError};
+use tokio_postgres::error::SqlState;
 
 pub(crate) const MIGRATE_HINT: &str = "run `postbox migrate queue`";
 
-/// The condition for a row of the view `queue_event` whose event has stepped aside. Its retry has no real time.
-/// The view computes `state` for each mention, so that test comes last.
-pub(crate) const IS_ASIDE: &str = "(retry_at IS NOT NULL AND retry_at >= '9999-01-01' AND state = 'retry')";
-/// The same in the table `queue`. A kept event of a new type has that state too, but no time.
-pub(crate) const HAS_STEPPED_ASIDE: &str = "(state = 'aside' AND retry_at IS NOT NULL)";
-
-/// The `error` of an event that a consumer keeps because its type is new. The SQL routines store the same text.
-pub(crate) const KEPT_REASON: &str = "its type is new, so it is kept for a handler";
+/// The condition for an event that has stepped aside, in the table `queue` or in [`Queue::events_sql`].
+pub(crate) const HAS_STEPPED_ASIDE: &str = "(coalesce(reason, '') = 'no_handler' AND state <> 'discarded')";
+/// The condition for a row of the table `queue` whose event is only kept because its type is new.
+pub(crate) const IS_KEPT: &str = "(state = 'aside' AND coalesce(reason, 'new_type') = 'new_type')";
 
 /// The condition for a row of the table `queue` whose event is waiting in its lane.
 pub(crate) const IN_LANE: &str = "state IN ('new', 'suspect', 'dead')";
@@ -62,7 +59,8 @@ impl Queue {
 
     /// The view `queue_event`, for a `FROM` clause.
     ///
-    /// MySQL's view lacks the state `ignored`, because only a user with the privilege `DROP` can replace a view there.
+    /// MySQL's view lacks `reason` and the state `ignored`, because only a user with the privilege `DROP` can replace a
+    /// view there.
     pub(crate) fn events_sql(&self) -> String {
         let schema = &self.schema;
         if self.dialect == Dialect::Postgres {
@@ -70,10 +68,24 @@ impl Queue {
         }
 
         format!(
-            "(SELECT consumer, lane, id, event_id, event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version,
-                content_type, headers, payload, topic, received_at, attempts, retry_at, error, applied_at,
-                IF(state <> 'discarded' AND error = '{KEPT_REASON}', 'ignored', state) AS state
-              FROM {schema}.queue_event) queue_event"
+            "(SELECT e.consumer, e.lane, e.id, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq,
+                e.schema_version, e.content_type, e.headers, e.payload, e.topic, e.received_at, e.attempts, e.retry_at, e.error,
+                e.reason, s.ended_at AS applied_at,
+                CASE
+                  WHEN e.state IN ('dead', 'skipped') THEN 'dead'
+                  WHEN e.state = 'early' THEN 'early'
+                  WHEN e.state = 'discarded' THEN 'discarded'
+                  WHEN e.state = 'reread' THEN 'pending'
+                  WHEN e.state = 'aside' THEN IF(e.reason = 'no_handler', 'retry', 'ignored')
+                  WHEN s.id IS NOT NULL THEN 'applied'
+                  WHEN e.retry_at IS NOT NULL THEN 'retry'
+                  WHEN l.due_at > utc_timestamp(6) THEN 'waiting'
+                  ELSE 'pending'
+                END COLLATE utf8mb4_bin AS state
+              FROM {schema}.queue e
+              LEFT JOIN {schema}.queue_lane l ON l.consumer = e.consumer AND l.lane = e.lane
+              LEFT JOIN {schema}.queue_lease s ON s.id = l.lease AND s.state = 'done' AND e.id BETWEEN l.head AND l.last
+            ) queue_event"
         )
     }
 
@@ -90,7 +102,7 @@ impl Queue {
 
     /// Checks that this build can work with the installed queue.
     pub(crate) async fn verify(&self, connection: &Connection) -> Result<(), SourceError> {
-        let part = self.part();
+        let part = self.part("queue");
         let applied = if self.has_ledger(connection).await? {
             connection.applied_migrations(&self.name, part).await.map_err(with_queue_hint)?
         } else {
@@ -102,7 +114,13 @@ impl Queue {
         if version == 0 {
             return Err(problem(&format!("the queue does not exist; hint: {MIGRATE_HINT}")));
         }
-        self.require_current(version)
+        self.require_current("queue", version)?;
+
+        // The queue's migrations need the inbox's tables. On MySQL, a later step makes the inbox's expiry record its horizons.
+        if self.dialect == Dialect::MySql {
+            self.refuse_older(connection, "inbox").await?;
+        }
+        Ok(())
     }
 
     /// Why the database could lose events that it has accepted, or could not store every event.
@@ -146,11 +164,6 @@ impl Queue {
         let rows = connection.query(action, sql).await.map_err(with_queue_hint)?;
         *self.idle.lock().unwrap_or_else(PoisonError::into_inner) = Some(connection);
         Ok(rows)
-    }
-
-    /// Selects the queue's version. A running process sees a migration, so this is not cached.
-    pub(crate) fn version_sql(&self) -> String {
-        format!("SELECT coalesce(max(version), 0) FROM {}.migration WHERE part = 'queue'", self.schema)
     }
 
     /// Ends an `INSERT` that leaves an existing row as it is.
@@ -246,7 +259,7 @@ impl Queue {
     }
 
     /// Decodes a cell that [`Queue::payload_sql`] selected.
-    pub(crate) fn payload(&self, row: &Row, column: usize) -> Option<Vec<u8>> {
+    pub(crate) fn payload(&self, row: &Row, column: impl Column) -> Option<Vec<u8>> {
         use base64::prelude::{BASE64_STANDARD, Engine};
         let cell = row.cell(column).ok()??;
         if self.dialect == Dialect::MySql {
@@ -262,10 +275,19 @@ impl Queue {
 /// Fits an error's hint to the queue. The usual hint for a missing privilege prints the grants of an outbox, and a
 /// sequence that is behind has no hint at all.
 pub(crate) fn with_queue_hint(mut error: SourceError) -> SourceError {
-    // Logical replication copies rows but not sequences, so a new row of `queue_operation` can repeat an id.
-    if error.message.contains("queue_operation_pkey") {
-        error.message = format!("{}; hint: after logical replication, run `postbox rebase`", error.problem());
-    }
-    error.message = error.message.replace("migrate --print --roles RELAY", "migrate queue --print --roles ROLE");
+    let cause = error.source.as_ref().and_then(|cause| cause.downcast_ref::<tokio_postgres::Error>());
+    let Some(rejection) = cause.and_then(tokio_postgres::Error::as_db_error) else { return error };
+
+    let hint = if *rejection.code() == SqlState::INSUFFICIENT_PRIVILEGE {
+        "grant the privilege (`postbox migrate queue --print --roles ROLE` prints the grants); a role that is subject to \
+         row-level security needs BYPASSRLS"
+    } else if rejection.constraint() == Some("queue_operation_pkey") {
+        // Logical replication copies rows but not sequences, so a new row of `queue_operation` can repeat an id.
+        "after logical replication, run `postbox rebase`"
+    } else {
+        return error;
+    };
+
+    error.message = format!("{}; hint: {hint}", error.problem());
     error
 }

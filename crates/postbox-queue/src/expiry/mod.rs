@@ -7,7 +7,7 @@
 mod server;
 mod timing;
 
-pub use timing::{GRACE, RUN_HINT, SLICE, overdue};
+pub use timing::{GRACE, SLICE, overdue};
 
 use postbox_db::internal::admin::Finding;
 use postbox_db::internal::location::Location;

@@ -1,7 +1,7 @@
 //! Expiry on PostgreSQL and MySQL. It calls the schema's own routines where they exist. Those of the inbox and the
 //! requests run as their owner, so the caller needs no privilege on these tables.
 
-use super::timing::{GRACE, RUN_HINT, SLICE, overdue};
+use super::timing::{GRACE, SLICE, overdue};
 use crate::database::queue::Queue;
 use crate::store::new_types::NEW_TYPE_PERIOD;
 use postbox::schema::{MYSQL, POSTGRES};
@@ -12,9 +12,6 @@ use postbox_db::internal::sql::{Connection, Dialect, Purpose, Row, Server};
 use postbox_engine::{SourceError, SourceErrorKind, key_of};
 use std::time::{Duration, Instant};
 
-/// The inbox's first versions whose expiry records the horizons. An older inbox is left to its own expiry.
-const POSTGRES_HORIZONS: i32 = 3;
-const MYSQL_HORIZONS: i32 = 4;
 /// The most that one call of `request_expire` deletes on PostgreSQL.
 const REQUESTS_PER_CALL: i64 = 1_000;
 /// This keeps a statement to some tens of milliseconds.
@@ -65,9 +62,10 @@ pub(super) struct Session {
     /// The schema's name, quoted.
     schema: String,
     queue: Queue,
-    /// The installed stores.
+    /// The installed stores, apart from those that need a migration.
     stores: Vec<Store>,
-    has_horizons: bool,
+    /// Nobody could tell afterwards which ids were deleted from such an inbox.
+    has_older_inbox: bool,
 }
 
 impl Session {
@@ -78,10 +76,12 @@ impl Session {
 
         let inbox = installed(&connection, dialect, location, "inbox").await?;
         let requests = installed(&connection, dialect, location, "requests").await?;
+        let queue_version = installed(&connection, dialect, location, "queue").await?;
 
-        // An older queue keeps its rows until it is migrated.
+        // An older queue or inbox keeps its rows until it is migrated.
         let queue = Queue::new(location, Vec::new())?;
-        let has_queue = queue.require_current(installed(&connection, dialect, location, "queue").await?).is_ok();
+        let has_queue = queue.require_current("queue", queue_version).is_ok();
+        let has_inbox = queue.require_current("inbox", inbox).is_ok();
 
         let stores = [
             (Store::Applied, has_queue),
@@ -89,7 +89,7 @@ impl Session {
             (Store::Ignored, has_queue),
             (Store::Future, has_queue),
             (Store::Requests, requests > 0),
-            (Store::Inbox, inbox > 0),
+            (Store::Inbox, has_inbox),
         ];
 
         Ok(Session {
@@ -98,7 +98,7 @@ impl Session {
             schema: dialect.identifier(&location.schema),
             queue,
             stores: stores.into_iter().filter_map(|(store, exists)| exists.then_some(store)).collect(),
-            has_horizons: inbox >= if dialect == Dialect::Postgres { POSTGRES_HORIZONS } else { MYSQL_HORIZONS },
+            has_older_inbox: inbox > 0 && !has_inbox,
         })
     }
 
@@ -137,7 +137,6 @@ impl Session {
 
     async fn expire_store(&self, store: Store) -> Result<bool, SourceError> {
         match (store, self.dialect) {
-            (Store::Inbox, _) if !self.has_horizons => Ok(true),
             (Store::Inbox, Dialect::Postgres) => self.expire_postgres_inbox().await,
             (Store::Requests, Dialect::Postgres) => self.expire_postgres_requests().await,
             // These procedures commit batch after batch, until nothing is left.
@@ -267,12 +266,17 @@ impl Session {
     pub(super) async fn check(self) -> Result<Vec<Finding>, SourceError> {
         let mut findings = Vec::new();
 
-        for &store in &self.stores {
-            let needs_migration = store == Store::Inbox && !self.has_horizons;
-            let hint = if needs_migration { "run `postbox migrate inbox`, so that relays expire it" } else { RUN_HINT };
+        // An inbox without a queue stops no process, because `accept` works with every version.
+        if self.has_older_inbox {
+            let problem = format!("the inbox in schema {} needs a migration", self.schema);
+            findings.push(
+                Finding::warning(problem).with_remedy("run `postbox migrate inbox`, so that relays expire it".into()),
+            );
+        }
 
+        for &store in &self.stores {
             match Box::pin(self.is_overdue(store)).await {
-                Ok(is_overdue) => findings.extend(is_overdue.then(|| overdue(store.table(), hint))),
+                Ok(is_overdue) => findings.extend(is_overdue.then(|| overdue(store.table()))),
                 Err(error) if error.kind == SourceErrorKind::Refused => findings.extend(self.unreadable(store).await?),
                 Err(error) => return Err(error),
             }

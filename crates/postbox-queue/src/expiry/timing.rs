@@ -8,10 +8,10 @@ pub const SLICE: Duration = Duration::from_secs(1);
 /// A row is overdue this long after it has expired, which leaves time for a daily job.
 pub const GRACE: Duration = Duration::from_secs(24 * 3600);
 
-pub const RUN_HINT: &str = "run `postbox relay` or `postbox receive` on this database; if one is running, start it with \
+const RUN_HINT: &str = "run `postbox relay` or `postbox receive` on this database; if one is running, start it with \
     RUST_LOG=debug, which logs any privilege that it lacks";
 
-pub fn overdue(table: &str, hint: &str) -> Finding {
+pub fn overdue(table: &str) -> Finding {
     let what = format!("expiry is overdue: table {table} has rows that expired more than a day ago");
-    Finding::warning(what).with_remedy(hint.into())
+    Finding::warning(what).with_remedy(RUN_HINT.into())
 }

@@ -10,12 +10,12 @@ use postbox_db::internal::admin::{
     Admin, Attempt, DueTimes, Filter, Finding, Pause, PauseChange, Progress, StreamStatus, Trace, rfc3339,
 };
 use postbox_db::internal::refused;
-use postbox_db::internal::sql::{ColumnKind, Row, error_filter, header_filter, name_filter};
+use postbox_db::internal::sql::{Column, ColumnKind, Row, error_filter, header_filter, name_filter};
 use postbox_engine::SourceError;
 use uuid::Uuid;
 
 /// A cell that `Dialect::micros` selected, in the format of RFC 3339.
-pub(super) fn time(row: &Row, column: usize) -> Result<Option<String>, SourceError> {
+pub(super) fn time(row: &Row, column: impl Column) -> Result<Option<String>, SourceError> {
     Ok(row.micros(column)?.map(rfc3339))
 }
 
@@ -102,7 +102,8 @@ impl Admin for Queue {
 
         // Only the rows within the limit are formatted.
         let list_events = format!(
-            "SELECT consumer, {event_id}, event_type, aggregate_type, aggregate_id, state, attempts, {received_at}, error
+            "SELECT consumer, {event_id} AS event_id, event_type, aggregate_type, aggregate_id, state, attempts, error,
+               {received_at} AS received_us
              FROM (
                SELECT consumer, id, event_id, event_type, aggregate_type, aggregate_id, state, attempts, received_at, error
                FROM {rows} AND state {states}
@@ -115,15 +116,15 @@ impl Admin for Queue {
         );
         let listed = |row: &Row| {
             Ok(Listed {
-                stream: row.text(0),
-                event_id: row.text(1),
-                event_type: row.text(2),
-                aggregate_type: row.text(3),
-                aggregate_id: row.text(4),
-                state: row.text(5),
-                attempts: row.int(6)? as u32,
-                written_at: time(row, 7)?.unwrap_or_default(),
-                error: row.optional_string(8),
+                stream: row.text("consumer"),
+                event_id: row.text("event_id"),
+                event_type: row.text("event_type"),
+                aggregate_type: row.text("aggregate_type"),
+                aggregate_id: row.text("aggregate_id"),
+                state: row.text("state"),
+                attempts: row.int("attempts")? as u32,
+                written_at: time(row, "received_us")?.unwrap_or_default(),
+                error: row.optional_string("error"),
             })
         };
         self.query("list the events", list_events).await?.iter().map(listed).collect()
@@ -133,7 +134,7 @@ impl Admin for Queue {
         let id = self.uuid_sql(parse_id(event_id)?);
         let read_event = format!(
             "SELECT event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, topic,
-               {received_at}, {payload}
+               {received_at} AS received_us, {payload} AS payload
              FROM {schema}.queue
              WHERE {ours} AND event_id = {id}
              LIMIT 1",
@@ -148,16 +149,16 @@ impl Admin for Queue {
 
         Ok(Some(Shown {
             event_id: event_id.into(),
-            event_type: row.text(0),
-            aggregate_type: row.text(1),
-            aggregate_id: row.text(2),
-            aggregate_seq: row.optional_int(3)?,
-            schema_version: row.int(4)? as i32,
-            content_type: row.text(5),
-            headers: row.text(6),
-            destination: Some(row.text(7)),
-            written_at: time(row, 8)?.unwrap_or_default(),
-            payload: self.payload(row, 9).map(shown_payload),
+            event_type: row.text("event_type"),
+            aggregate_type: row.text("aggregate_type"),
+            aggregate_id: row.text("aggregate_id"),
+            aggregate_seq: row.optional_int("aggregate_seq")?,
+            schema_version: row.int("schema_version")? as i32,
+            content_type: row.text("content_type"),
+            headers: row.text("headers"),
+            destination: Some(row.text("topic")),
+            written_at: time(row, "received_us")?.unwrap_or_default(),
+            payload: self.payload(row, "payload").map(shown_payload),
         }))
     }
 

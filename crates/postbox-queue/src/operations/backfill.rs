@@ -18,7 +18,7 @@ use crate::receive::stream::Outbox;
 use crate::receive::targets::Target;
 use crate::roster::additions::Additions;
 use crate::roster::consumer::StoredConsumer;
-use crate::roster::declaration::{Declaration, DeclarerKind, Options};
+use crate::roster::declaration::{Declaration, DeclarerKind, Names, Options};
 use crate::store::event::QueueEvent;
 use crate::store::policy::Policy;
 use crate::store::writer::Writer;
@@ -146,6 +146,8 @@ impl RosterEditor {
         };
         let declare = |options| Declaration::new(DeclarerKind::Sql, options, roster.now);
         consumer.declarations.extend(request.declaration.iter().flatten().cloned().map(declare));
+        consumer.wants_all_types |=
+            request.declaration.iter().flatten().any(|options| options.event_types == Names::All);
 
         if consumer.is_retired() {
             return Err(RequestError::invalid(

@@ -19,6 +19,7 @@ use postbox_db::internal::admin::{Admin, Pause, PauseChange};
 use std::sync::Arc;
 
 /// Marks a pause that lasts only while a command runs, so that a repeated command can tell it from an operator's pause.
+/// The log of operations stores this text, so it must never change.
 pub const COMMAND_PAUSE_REASON: &str =
     "`postbox consumers` is changing or has renamed it; repeat that command if it was interrupted";
 

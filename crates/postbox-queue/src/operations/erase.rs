@@ -1,7 +1,7 @@
 //! Erases one aggregate from the queue, for every consumer that has it, whether or not that is configured here.
 
 use crate::database::log::Operation;
-use crate::database::queue::Queue;
+use crate::database::queue::{IS_KEPT, Queue};
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, Row, inbox_dead_sql};
@@ -99,7 +99,7 @@ impl Queue {
 
         let rows = format!("{schema}.queue WHERE consumer = {name} AND {condition}");
         let mut statements = if discards { self.discard_sql(&name, &rows).await? } else { String::new() };
-        statements += &format!("DELETE FROM {rows} AND (state = 'discarded' OR state = 'aside' AND retry_at IS NULL)");
+        statements += &format!("DELETE FROM {rows} AND (state = 'discarded' OR {IS_KEPT})");
         // On MySQL, a large event's content may be in the table `queue_piece`.
         if self.has_pieces() {
             statements += &format!("; {}", self.delete_orphans_sql(consumer));

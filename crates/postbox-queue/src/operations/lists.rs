@@ -97,7 +97,7 @@ impl RosterEditor {
 
         // A call in SQL takes the place of the earlier ones, so it repeats their names.
         let mut stated = added.clone();
-        for earlier in consumer.current().filter(|it| it.kind == DeclarerKind::Sql && it.is_in_place()) {
+        for earlier in consumer.declarations.iter().filter(|it| it.kind == DeclarerKind::Sql && it.is_in_place()) {
             stated.types = widened(&stated.types, earlier.options.event_types.listed());
             stated.topics = widened(&stated.topics, earlier.options.topics.listed());
         }
@@ -121,7 +121,7 @@ impl RosterEditor {
         let consumer = self.existing(name)?;
         let named_types = Vec::from_iter(consumer.named_types().unwrap_or_default());
 
-        // A relay of release 0.5.0 can take a type off the list while its events are aside.
+        // Events can be aside although no list has their type any more.
         let mut before = lists_of(consumer);
         if !before.types.is_empty() {
             before.types = joined(&before.types, &self.link.types_aside(name).await?);
@@ -177,7 +177,7 @@ fn require_unused(consumer: &StoredConsumer, lists: &Lists) -> Result<(), Reques
         !kept.is_empty() && (*declared == Names::All || declared.listed().iter().any(|name| !kept.contains(name)))
     };
 
-    let mut running = consumer.current().filter(|declaration| declaration.is_live).map(|it| &it.options);
+    let mut running = consumer.declarations.iter().filter(|declaration| declaration.is_live).map(|it| &it.options);
     if running.any(|options| exceeds(&options.event_types, &lists.types) || exceeds(&options.topics, &lists.topics)) {
         return Err(RequestError::refused(
             format!("a running process of consumer {} still declares what this command would remove", consumer.name),

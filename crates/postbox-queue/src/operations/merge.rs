@@ -5,7 +5,7 @@
 
 use super::transfer::{INBOX, POLICY, QUEUE};
 use crate::database::link::Link;
-use crate::database::queue::{IN_LANE, OWN_IDS_FROM};
+use crate::database::queue::{IN_LANE, IS_KEPT, OWN_IDS_FROM};
 use postbox_db::internal::sql::Dialect;
 use postbox_engine::SourceError;
 use uuid::Uuid;
@@ -139,7 +139,7 @@ impl Link {
     /// sequence order needs every number.
     pub(super) fn is_share_sql(&self, types: Option<&[String]>) -> String {
         let has_type = self.queue.has_type_sql("event_type", types);
-        format!("({has_type} OR event_type = '' OR state = 'early' OR state = 'aside' AND retry_at IS NULL)")
+        format!("({has_type} OR event_type = '' OR state = 'early' OR {IS_KEPT})")
     }
 
     /// Both consumers must be paused, and must have their own record of each ignored event. `from` keeps its rows.

@@ -4,10 +4,10 @@
 //! the outcome `past`. PostgreSQL's queue finds only such an event by its event id, and any other by its lane.
 
 use crate::database::link::Link;
-use crate::database::queue::Queue;
+use crate::database::queue::{IS_KEPT, Queue};
 use crate::store::event::QueueEvent;
 use postbox_db::internal::refused;
-use postbox_db::internal::sql::{Dialect, Row, join};
+use postbox_db::internal::sql::{Column, Dialect, Row, join};
 use postbox_engine::SourceError;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::ops::Range;
@@ -16,9 +16,6 @@ use uuid::Uuid;
 const ACTION: &str = "place past events";
 /// The ids that one backfill reserves, which exceeds the events in any history.
 const RESERVED_IDS: i64 = 1 << 36;
-
-/// The condition for a row of `queue` whose event is only kept because its type is new.
-const IS_KEPT: &str = "(state = 'aside' AND retry_at IS NULL)";
 
 /// What has become of an event that a consumer has received.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -48,7 +45,8 @@ impl Queue {
     pub(crate) fn lower_heads_sql(&self, name: &str, lanes: &str, first_id: i64, has_moved: bool) -> String {
         format!(
             "UPDATE {schema}.queue_lane
-             SET head = least(head, {first_id}), due_at = {now}
+             SET head = least(head, {first_id}), state = 'scheduled', due_at = {now},
+               missing_type = NULL, missing_version = NULL
              WHERE consumer = {name} AND lane IN ({lanes}) AND (head > {first_id} OR {has_moved})",
             schema = self.schema,
             now = self.now_sql(),
@@ -180,7 +178,7 @@ impl Link {
                 "SELECT {columns}
                  FROM unnest(ARRAY[{lanes}]::uuid[]) wanted (lane)
                  CROSS JOIN LATERAL (
-                   SELECT event_id, lane, id, state, last_outcome, is_raw, retry_at
+                   SELECT event_id, lane, id, state, last_outcome, is_raw, reason
                    FROM {schema}.queue
                    WHERE {own_rows} AND lane = wanted.lane AND {has_id}
                    ORDER BY id
@@ -204,16 +202,17 @@ impl Link {
     /// What [`read_place`] reads of the queue's row `e`.
     fn place_columns_sql(&self) -> String {
         let queue = &self.queue;
-        let columns = [
-            queue.uuid_text_sql("e.event_id"),
-            queue.uuid_text_sql("e.lane"),
-            "e.id".into(),
-            queue.dialect.flag("(e.is_raw OR e.state IN ('discarded', 'early'))"),
-            queue.dialect.flag("e.last_outcome = 'past'"),
-            queue.dialect.flag(IS_KEPT),
-            queue.dialect.flag("(e.state = 'skipped' OR e.state = 'aside' AND e.last_outcome = 'overtaken')"),
-        ];
-        columns.join(", ")
+        format!(
+            "{event_id} AS event_id, {lane} AS lane, e.id,
+             {is_unplaced} AS is_unplaced, {is_past} AS is_past, {is_kept} AS is_kept, {is_passed} AS is_passed",
+            event_id = queue.uuid_text_sql("e.event_id"),
+            lane = queue.uuid_text_sql("e.lane"),
+            is_unplaced = queue.dialect.flag("(e.is_raw OR e.state IN ('discarded', 'early'))"),
+            is_past = queue.dialect.flag("e.last_outcome = 'past'"),
+            is_kept = queue.dialect.flag(IS_KEPT),
+            is_passed =
+                queue.dialect.flag("(e.state = 'skipped' OR e.state = 'aside' AND e.last_outcome = 'overtaken')"),
+        )
     }
 
     /// Those of the lanes that have an event from a backfill.
@@ -269,6 +268,7 @@ impl Link {
              is_backfill = is_backfill OR {IS_KEPT},
              attempts = CASE WHEN {is_revived} THEN 0 ELSE attempts END,
              retry_at = CASE WHEN {is_revived} THEN NULL ELSE retry_at END,
+             reason = CASE WHEN {is_revived} THEN NULL ELSE reason END,
              state = CASE WHEN {is_revived} THEN 'suspect' ELSE state END"
         );
 
@@ -309,16 +309,17 @@ impl Link {
 
 fn read_place(row: &Row) -> Result<(Uuid, Whereabouts), SourceError> {
     let place = Place {
-        lane: read_uuid(row, 1),
-        id: row.int(2)?,
-        is_past: row.flag(4)?,
-        is_kept: row.flag(5)?,
-        is_passed: row.flag(6)?,
+        lane: read_uuid(row, "lane"),
+        id: row.int("id")?,
+        is_past: row.flag("is_past")?,
+        is_kept: row.flag("is_kept")?,
+        is_passed: row.flag("is_passed")?,
     };
 
-    Ok((read_uuid(row, 0), if row.flag(3)? { Whereabouts::Unplaced } else { Whereabouts::Queued(place) }))
+    let whereabouts = if row.flag("is_unplaced")? { Whereabouts::Unplaced } else { Whereabouts::Queued(place) };
+    Ok((read_uuid(row, "event_id"), whereabouts))
 }
 
-fn read_uuid(row: &Row, column: usize) -> Uuid {
+fn read_uuid(row: &Row, column: impl Column) -> Uuid {
     row.text(column).parse().expect("the column holds a UUID")
 }

@@ -24,12 +24,13 @@ pub struct WorkerProblem {
 impl ConsumerStatus {
     /// The events whose handler has failed, and that will be retried. The state `retry` also has those without a handler.
     pub fn failing(&self) -> u64 {
-        let unhandled = self.work.as_ref().map_or(0, |work| work.unhandled);
-        self.retry.saturating_sub(unhandled)
+        self.retry.saturating_sub(self.work.unhandled)
     }
 
     /// `postbox status`, `postbox check` and the dashboard all report these.
     pub fn worker_problems(&self) -> impl Iterator<Item = WorkerProblem> + use<> {
+        let work = &self.work;
+
         let copy = self.is_copy.then(|| WorkerProblem {
             code: "copy",
             stops_all: true,
@@ -66,7 +67,7 @@ impl ConsumerStatus {
             ),
             hint: "if its handler hangs, restart that worker and give it a timeout".into(),
         });
-        let unhandled = self.work.as_ref().filter(|work| work.unhandled > 0).map(|work| WorkerProblem {
+        let unhandled = (work.unhandled > 0).then(|| WorkerProblem {
             code: "unhandled",
             stops_all: false,
             message: format!("Events that wait for a handler: {}", work.unhandled),
@@ -74,7 +75,7 @@ impl ConsumerStatus {
                    after 5 minutes"
                 .into(),
         });
-        let aside = self.work.as_ref().filter(|work| !work.aside.is_empty()).map(|work| WorkerProblem {
+        let aside = (!work.aside.is_empty()).then(|| WorkerProblem {
             code: "aside",
             stops_all: false,
             message: format!("Events that have stepped aside without a handler: {}", work.aside.values().sum::<u64>()),

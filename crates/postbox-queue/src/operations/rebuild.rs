@@ -10,9 +10,6 @@ use crate::receive::advice::shell_quote;
 use crate::roster::declaration::DeclarerKind;
 use postbox_db::internal::sql::Dialect;
 
-/// From this version on, PostgreSQL's outbox stores no event for a repeat.
-const OUTBOX_VERSION_MIN: i64 = 10;
-
 impl RosterEditor {
     /// Fails unless a repeat would repeat nothing but the handler's writes.
     pub async fn require_rebuildable(&self, request: &BackfillRequest) -> Result<(), RequestError> {
@@ -33,24 +30,14 @@ impl RosterEditor {
             return Ok(());
         }
 
-        let find_older_outbox = format!(
-            "SELECT 1
-             FROM {schema}.migration
-             WHERE part = 'outbox'
-             HAVING max(version) < {OUTBOX_VERSION_MIN}",
-            schema = queue.schema,
-        );
-        if queue.dialect == Dialect::Postgres
-            && !self.link.query("read the outbox's version", find_older_outbox).await?.is_empty()
-        {
-            return Err(RequestError::refused(
-                "this outbox would store the handlers' events again",
-                "run `postbox migrate`",
-            ));
+        // On PostgreSQL, it is the outbox beside the queue that drops the events of a repeat.
+        if queue.dialect == Dialect::Postgres {
+            queue.refuse_older(&self.link.connection, "outbox").await?;
         }
 
         // Every worker that knows repeats declares its order.
-        let workers = Vec::from_iter(consumer.current().filter(|declaration| declaration.kind == DeclarerKind::Worker));
+        let workers =
+            Vec::from_iter(consumer.declarations.iter().filter(|declaration| declaration.kind == DeclarerKind::Worker));
         let latest = workers.iter().max_by_key(|worker| worker.declared_at);
         let mut present = workers.iter().filter(|worker| worker.is_live).chain(latest);
 
@@ -91,7 +78,7 @@ impl RosterEditor {
 
     /// Returns once the handlers of a paused consumer have finished.
     pub async fn wait_for_handlers(&self, name: &str) -> Result<(), RequestError> {
-        if self.link.has_row("queue_lease", name, "state IN ('open', 'started')").await? {
+        if self.link.has_row("queue_lease", name, "concat(state) = 'open'").await? {
             self.link.wait_for_handlers(name).await?;
         }
         Ok(())

@@ -19,6 +19,7 @@ use crate::receive::options::ConsumerOptions;
 use crate::receive::stream::Outbox;
 use crate::roster::consumer::{MAIN_STREAM, StoredConsumer};
 use crate::roster::write::OwnDeclaration;
+use crate::store::lease::HELD_BY_MOVE_US;
 use postbox_db::internal::admin::Progress;
 use postbox_db::internal::sql::Dialect;
 use postbox_engine::SourceError;
@@ -422,11 +423,10 @@ impl Link {
     fn hold_lease_sql(&self, consumer: &str, token: &str) -> String {
         format!(
             "UPDATE {schema}.queue_receiver
-             SET owner = '{OWNER}', term = {token}, expires_us = {never}, error = NULL, backlog = NULL
+             SET owner = '{OWNER}', term = {token}, expires_us = {HELD_BY_MOVE_US}, error = NULL, backlog = NULL
              WHERE {own_row}",
             schema = self.queue.schema,
             token = self.queue.dialect.literal(token),
-            never = i64::MAX,
             own_row = self.queue.consumers_sql(Some(consumer)),
         )
     }

@@ -2,8 +2,8 @@
 //! transactions, each of which also updates the operation's record.
 
 use crate::database::log::Operation;
-use crate::database::queue::{IS_ASIDE, Queue, with_queue_hint};
-use crate::store::screening::HAS_REUSED_ID;
+use crate::database::queue::{HAS_STEPPED_ASIDE, Queue, with_queue_hint};
+use crate::store::event::REUSED_ID;
 use postbox_db::internal::admin::acts::{Act, Done, Verb};
 use postbox_db::internal::admin::{ErrorMatch, Filter, Progress};
 use postbox_db::internal::refused;
@@ -17,9 +17,6 @@ const TRANSACTION_EVENTS: usize = 500;
 const PAGE_EVENTS: usize = 100 * TRANSACTION_EVENTS;
 /// The log of operations has the whole reason. Each discarded event keeps this much of it.
 const OPERATOR_CHARS_MAX: usize = 300;
-
-/// The key under which a retry counts the events that it leaves out because they came with the id of another event.
-pub const REUSED_ID: &str = "reused_id";
 
 /// A selected event. These sort by lane, and then by id.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -66,7 +63,7 @@ pub(super) fn require_supported(act: &Act) -> Result<(), SourceError> {
 /// An event's state, as far as this operation is concerned.
 ///
 /// An event with a reused id may be a repeat. So a retry includes it only if it names the event's id or quotes its error.
-/// One that has stepped aside returns by itself, and would lose its place through a retry.
+/// One that has stepped aside returns by itself.
 pub(super) fn state_sql(act: &Act, filter: &Filter) -> String {
     // Ids that come with a pattern are those of a group of dead events, which the operator has not named one by one.
     let has_pattern = matches!(filter.error, Some(ErrorMatch::Pattern(_)));
@@ -78,8 +75,8 @@ pub(super) fn state_sql(act: &Act, filter: &Filter) -> String {
     let quotes_error = filter.error.is_some() && !has_pattern;
     format!(
         "CASE
-           WHEN {IS_ASIDE} THEN 'aside'
-           WHEN state IN ('dead', 'discarded') AND error LIKE '%{HAS_REUSED_ID}%' AND NOT {quotes_error} THEN '{REUSED_ID}'
+           WHEN {HAS_STEPPED_ASIDE} THEN 'aside'
+           WHEN state IN ('dead', 'discarded') AND reason = '{REUSED_ID}' AND NOT {quotes_error} THEN '{REUSED_ID}'
            ELSE state
          END"
     )

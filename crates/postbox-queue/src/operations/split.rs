@@ -43,7 +43,8 @@ impl RosterEditor {
         let mut parts = BTreeMap::new();
         let mut began_at = i64::MAX;
         for name in new.iter().filter(|name| *name != old) {
-            let has_types = |it: &&StoredConsumer| it.current().any(|it| it.options.event_types != Names::Unset);
+            let has_types =
+                |it: &&StoredConsumer| it.declarations.iter().any(|it| it.options.event_types != Names::Unset);
             let Some(part) = self.existing(name).ok().filter(has_types) else {
                 return Err(RequestError::refused(
                     format!("consumer {name} has not declared its types, so its share of the queued events is unknown"),
@@ -150,9 +151,9 @@ fn require_none_left(old: &str, types: &BTreeSet<String>) -> Result<(), RequestE
 fn present_declarations(consumer: &StoredConsumer) -> Vec<&Declaration> {
     let has_types = |it: &&Declaration| it.kind != DeclarerKind::Sql && it.options.event_types != Names::Unset;
 
-    let mut present = Vec::from_iter(consumer.current().filter(has_types).filter(|it| it.is_live));
+    let mut present = Vec::from_iter(consumer.declarations.iter().filter(has_types).filter(|it| it.is_live));
     if present.is_empty() {
-        present.extend(consumer.current().filter(has_types).max_by_key(|it| it.declared_at));
+        present.extend(consumer.declarations.iter().filter(has_types).max_by_key(|it| it.declared_at));
     }
     present
 }

@@ -1,8 +1,7 @@
 //! Reads the state of each consumer for commands and monitoring: its receiver, the events in each state, and its workers.
 
-use crate::database::columns::Columns;
 use crate::database::link::Link;
-use crate::database::queue::{HAS_STEPPED_ASIDE, IS_ASIDE, Queue};
+use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
 use crate::receive::advice;
 use crate::roster::heartbeats::SILENCE_MAX;
 use crate::workers::{Running, Work};
@@ -54,8 +53,8 @@ pub struct ConsumerStatus {
     pub answers: String,
     /// Whether the workers get no events, because relays refuse this database as a copy.
     pub is_copy: bool,
-    /// The workers and their leases. `None` on the first version of the queue's schema, which has no heartbeats.
-    pub work: Option<Work>,
+    /// The workers and their leases.
+    pub work: Work,
 }
 
 /// The pause that a handler has asked for, while it lasts.
@@ -67,24 +66,24 @@ pub struct HandlerPause {
 }
 
 impl ConsumerStatus {
-    pub fn live_workers(&self) -> Option<usize> {
-        Some(self.work.as_ref()?.workers.iter().filter(|worker| worker.is_alive()).count())
+    pub fn live_workers(&self) -> usize {
+        self.work.workers.iter().filter(|worker| worker.is_alive()).count()
     }
 
     /// Whether events wait while no worker shows a sign of life. That is a heartbeat or, for a worker that calls
     /// `take`, a recent lease or a recently applied event.
     pub fn lacks_worker(&self) -> bool {
-        let Some(work) = &self.work else { return false };
+        let work = &self.work;
         let has_taker = work.running.iter().any(|running| running.worker.is_none() && running.duration < TAKEN_MAX)
             || self.last_applied.is_some_and(|age| age < SILENCE_MAX);
 
         let may_run = self.pause.is_none() && self.handler_pause.is_none() && self.may_replace.is_none();
-        work.needs_worker && may_run && self.live_workers() == Some(0) && !has_taker
+        work.needs_worker && may_run && self.live_workers() == 0 && !has_taker
     }
 
     /// The handler that has run for longest, if that is long.
     pub fn slow_handler(&self) -> Option<&Running> {
-        self.work.as_ref()?.running.first().filter(|running| running.duration >= LONG)
+        self.work.running.first().filter(|running| running.duration >= LONG)
     }
 }
 
@@ -103,7 +102,7 @@ impl Queue {
         let is_copy = self.is_copy().await?;
         for status in &mut consumers {
             status.is_copy = is_copy;
-            status.work = Some(Box::pin(self.work(&status.consumer)).await?);
+            status.work = Box::pin(self.work(&status.consumer)).await?;
         }
 
         Box::pin(self.offer_answers(&mut consumers)).await?;
@@ -133,7 +132,7 @@ impl Queue {
     async fn count_without_handler(&self, consumers: &mut [ConsumerStatus]) -> Result<(), SourceError> {
         // The table stores a dead event that blocks nothing as `skipped`.
         let count_events = format!(
-            "SELECT consumer, state, {event_type}, count(*)
+            "SELECT consumer, state, {event_type} AS event_type, count(*) AS events
              FROM {schema}.queue
              WHERE {ours} AND (
                state = 'suspect' AND last_outcome = 'unhandled'
@@ -146,14 +145,15 @@ impl Queue {
         );
 
         for row in self.query(ACTION, count_events).await? {
-            let Some(status) = consumers.iter_mut().find(|status| status.consumer == row.text(0)) else { continue };
-            let work = status.work.get_or_insert_default();
-            let events = row.int(3)?.unsigned_abs();
+            let Some(status) = consumers.iter_mut().find(|status| status.consumer == row.text("consumer")) else {
+                continue;
+            };
+            let events = row.int("events")?.unsigned_abs();
 
-            match &*row.text(1) {
-                "suspect" => work.unhandled += events,
+            match &*row.text("state") {
+                "suspect" => status.work.unhandled += events,
                 "skipped" => status.late += events,
-                _ => *work.aside.entry(row.text(2)).or_default() += events,
+                _ => *status.work.aside.entry(row.text("event_type")).or_default() += events,
             }
         }
         Ok(())
@@ -176,50 +176,38 @@ impl Queue {
     }
 
     async fn read_receivers(&self) -> Result<Vec<Receiver>, SourceError> {
-        let schema = &self.schema;
         let now = self.dialect.now();
-        let applied_at = self.dialect.micros("max(applied_at)");
-        let of_consumer =
-            |value: &str| format!("(SELECT {value} FROM {schema}.queue_consumer c WHERE c.consumer = r.consumer)");
-        let columns = Columns::new([
-            ("consumer", "consumer".into()),
-            ("now", now.into()),
-            ("is_held", self.dialect.flag(&format!("expires_us > {now}"))),
-            ("owner", "owner".into()),
-            ("error", "error".into()),
-            ("backlog", "backlog".into()),
-            ("received", "received".into()),
-            ("duplicates", "duplicates".into()),
-            (
-                "applied_at",
-                format!("(SELECT {applied_at} FROM {schema}.queue_applied a WHERE a.consumer = r.consumer)"),
-            ),
-            ("may_replace", of_consumer("c.may_replace")),
-            ("paused_until", of_consumer(&self.dialect.micros("c.paused_until"))),
-            ("pause_reason", of_consumer("c.pause_reason")),
-        ]);
         let read_receivers = format!(
-            "SELECT {columns}
+            "SELECT r.consumer, r.owner, r.error, r.backlog, r.received, r.duplicates, c.may_replace, c.pause_reason,
+               {now} AS now_us,
+               {is_held} AS is_held,
+               {paused_until} AS paused_until,
+               (SELECT {applied_at} FROM {schema}.queue_applied a WHERE a.consumer = r.consumer) AS applied_at
              FROM {schema}.queue_receiver r
-             WHERE {ours}
-             ORDER BY consumer",
+             LEFT JOIN {schema}.queue_consumer c ON c.consumer = r.consumer
+             WHERE r.{ours}
+             ORDER BY r.consumer",
+            is_held = self.dialect.flag(&format!("r.expires_us > {now}")),
+            paused_until = self.dialect.micros("c.paused_until"),
+            applied_at = self.dialect.micros("max(a.applied_at)"),
+            schema = self.schema,
             ours = self.consumers_sql(None),
         );
 
         let receiver = |row: &Row| {
             Ok(Receiver {
-                consumer: row.text(columns.at("consumer")),
-                now: row.int(columns.at("now"))?,
-                is_held: row.flag(columns.at("is_held"))?,
-                owner: row.optional_string(columns.at("owner")),
-                error: row.optional_string(columns.at("error")),
-                backlog: row.optional_int(columns.at("backlog"))?.map(i64::unsigned_abs),
-                received: row.int(columns.at("received"))?.unsigned_abs(),
-                duplicates: row.int(columns.at("duplicates"))?.unsigned_abs(),
-                last_applied_at: row.micros(columns.at("applied_at"))?,
-                may_replace: row.optional_string(columns.at("may_replace")),
-                paused_until: row.micros(columns.at("paused_until"))?,
-                pause_reason: row.text(columns.at("pause_reason")),
+                consumer: row.text("consumer"),
+                now: row.int("now_us")?,
+                is_held: row.flag("is_held")?,
+                owner: row.optional_string("owner"),
+                error: row.optional_string("error"),
+                backlog: row.optional_int("backlog")?.map(i64::unsigned_abs),
+                received: row.int("received")?.unsigned_abs(),
+                duplicates: row.int("duplicates")?.unsigned_abs(),
+                last_applied_at: row.micros("applied_at")?,
+                may_replace: row.optional_string("may_replace"),
+                paused_until: row.micros("paused_until")?,
+                pause_reason: row.text("pause_reason"),
             })
         };
         self.query(ACTION, read_receivers).await?.iter().map(receiver).collect()
@@ -227,9 +215,9 @@ impl Queue {
 
     async fn count_states(&self) -> Result<Vec<StateCount>, SourceError> {
         let count_states = format!(
-            "SELECT consumer, state, count(*), {oldest_at}
+            "SELECT consumer, state, count(*) AS events, {oldest_at} AS oldest_at
              FROM {events}
-             WHERE {ours} AND NOT {IS_ASIDE}
+             WHERE {ours} AND NOT {HAS_STEPPED_ASIDE}
              GROUP BY consumer, state",
             oldest_at = self.dialect.micros("min(received_at)"),
             events = self.events_sql(),
@@ -237,10 +225,10 @@ impl Queue {
         );
         let count = |row: &Row| {
             Ok(StateCount {
-                consumer: row.text(0),
-                state: row.text(1),
-                events: row.int(2)?.unsigned_abs(),
-                oldest_at: row.micros(3)?,
+                consumer: row.text("consumer"),
+                state: row.text("state"),
+                events: row.int("events")?.unsigned_abs(),
+                oldest_at: row.micros("oldest_at")?,
             })
         };
         self.query(ACTION, count_states).await?.iter().map(count).collect()

@@ -4,7 +4,7 @@
 //! queue counts as applied, unless it was ignored.
 
 use super::admin::time;
-use crate::database::queue::{IS_ASIDE, Queue};
+use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
 use crate::store::ignored::SHARED;
 use postbox_db::internal::admin::{Attempt, DueTimes, Trace, attempts};
 use postbox_db::internal::sql::{Dialect, Row};
@@ -78,7 +78,7 @@ impl Queue {
         let read_times = format!(
             "SELECT consumer, {retry_at}
              FROM {events}
-             WHERE {ours} AND event_id = {id} AND state = 'retry' AND NOT {IS_ASIDE}",
+             WHERE {ours} AND event_id = {id} AND state = 'retry' AND NOT {HAS_STEPPED_ASIDE}",
             retry_at = self.dialect.micros("retry_at"),
             events = self.events_sql(),
             ours = self.consumers_sql(None),
@@ -109,22 +109,29 @@ impl Queue {
         let ids = Vec::from_iter(events.iter().map(|event| self.uuid_sql(*event))).join(", ");
         let is_selected = format!("{} AND event_id IN ({ids})", self.consumers_sql(None));
 
+        let ignored_columns = format!(
+            "{event_id} AS event_id, 'ignored' AS state, 0 AS attempts, NULL AS error,
+             {ignored_at} AS arrived_us, NULL AS applied_us",
+            ignored_at = dialect.micros("ignored_at"),
+        );
+
         // The queue is read last, because an event that arrives between the two statements must not look applied.
         let read_inbox_then_queue = format!(
-            "SELECT consumers, 'ignored', {ignored_at}, NULL, 0, NULL, {event_id}
+            "SELECT consumers AS consumer, {ignored_columns}
              FROM {schema}.queue_ignored
              WHERE consumer = '{SHARED}' AND event_id IN ({ids});
-             SELECT consumer, 'applied', {accepted_at}, {first_applied_at}, 0, NULL, {event_id}
+             SELECT consumer, {event_id} AS event_id, 'applied' AS state, 0 AS attempts, NULL AS error,
+               {accepted_at} AS arrived_us, {first_applied_at} AS applied_us
              FROM {schema}.inbox i
              WHERE {is_selected};
-             SELECT consumer, state, {received_at}, {applied_at}, attempts, error, {event_id}
+             SELECT consumer, {event_id} AS event_id, state, attempts, error,
+               {received_at} AS arrived_us, {applied_at} AS applied_us
              FROM {events}
              WHERE {is_selected};
-             SELECT consumer, 'ignored', {ignored_at}, NULL, 0, NULL, {event_id}
+             SELECT consumer, {ignored_columns}
              FROM {schema}.queue_ignored
              WHERE {is_selected}",
             events = self.events_sql(),
-            ignored_at = dialect.micros("ignored_at"),
             accepted_at = dialect.micros("accepted_at"),
             received_at = dialect.micros("received_at"),
             applied_at = dialect.micros("applied_at"),
@@ -134,8 +141,8 @@ impl Queue {
         // A later row replaces an earlier one of the same consumer. A shared row of `queue_ignored` names several.
         let mut found = BTreeMap::<String, Vec<Trace>>::new();
         for row in &rows {
-            for name in row.text(0).lines().filter(|name| self.consumers.iter().any(|ours| ours == name)) {
-                let traces = found.entry(row.text(6)).or_default();
+            for name in row.text("consumer").lines().filter(|name| self.consumers.iter().any(|ours| ours == name)) {
+                let traces = found.entry(row.text("event_id")).or_default();
                 traces.retain(|earlier| earlier.stream != name);
                 traces.push(Trace { stream: name.into(), ..trace(row)? });
             }
@@ -150,14 +157,14 @@ impl Queue {
 
 fn trace(row: &Row) -> Result<Trace, SourceError> {
     Ok(Trace {
-        stream: row.text(0),
-        state: row.text(1),
-        written_at: time(row, 2)?.unwrap_or_default(),
+        stream: row.text("consumer"),
+        state: row.text("state"),
+        written_at: time(row, "arrived_us")?.unwrap_or_default(),
         sent_at: None,
-        published_at: time(row, 3)?,
+        published_at: time(row, "applied_us")?,
         relay: None,
-        attempts: row.int(4)? as u32,
-        error: row.optional_string(5),
+        attempts: row.int("attempts")? as u32,
+        error: row.optional_string("error"),
         operator: None,
     })
 }

@@ -46,7 +46,6 @@ pub(super) const POLICY: Table = table(
         ("lease_ms", Kind::Integer),
         ("dead_blocks", Kind::Flag),
         ("rate", Kind::Text),
-        ("refuses_commit", Kind::Flag),
         ("event_types", Kind::Text),
         ("recognition", Kind::Text),
         ("id_field", Kind::Text),
@@ -113,6 +112,7 @@ pub(super) const QUEUE: [Table; 5] = [
             ("is_backfill", Kind::Flag),
             ("is_repeat", Kind::Flag),
             ("aggregate_lane", Kind::Uuid),
+            ("reason", Kind::Text),
         ],
     ),
     table("queue_ignored", 1, &[("event_id", Kind::Uuid), ("event_type", Kind::Text), ("ignored_at", Kind::Time)]),
@@ -136,7 +136,6 @@ pub(super) const QUEUE: [Table; 5] = [
                 ("first_us", Kind::Integer),
                 ("live_until_us", Kind::Integer),
                 ("replaced_us", Kind::Integer),
-                ("lapsed_us", Kind::Integer),
             ],
         )
     },

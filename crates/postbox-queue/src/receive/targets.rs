@@ -84,7 +84,8 @@ impl Target {
 
 fn other_routes(stream: &StreamOptions, consumer: &StoredConsumer) -> Result<Vec<Route>, SourceError> {
     // A declaration's topics are names that its own routes produce. Without topics it takes everything, whatever the routes.
-    let with_topics = consumer.current().filter(|declaration| !declaration.options.topics.listed().is_empty());
+    let with_topics =
+        consumer.declarations.iter().filter(|declaration| !declaration.options.topics.listed().is_empty());
     let declared = with_topics.filter_map(|declaration| declaration.options.routes.get(&stream.name));
 
     let mut routes = Vec::new();

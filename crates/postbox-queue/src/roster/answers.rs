@@ -21,7 +21,8 @@ impl Answers {
     pub(crate) async fn share(&self, link: &Link, roster: &Roster) -> Result<bool, SourceError> {
         let answered = {
             let mut names = locked(&self.0);
-            let confirmed = roster.consumers.iter().filter(|it| it.current().any(|it| it.kind == DeclarerKind::Sql));
+            let confirmed =
+                roster.consumers.iter().filter(|it| it.declarations.iter().any(|it| it.kind == DeclarerKind::Sql));
             names.extend(confirmed.map(|consumer| consumer.name.clone()));
 
             let waiting = roster.consumers.iter().filter(|it| it.may_replace.is_some() && !it.is_retired());

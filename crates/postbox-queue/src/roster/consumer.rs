@@ -23,6 +23,8 @@ pub struct StoredConsumer {
     pub is_unordered: bool,
     /// The types whose events wait for a handler. An empty list stands for all. Without a list, such an event fails.
     pub listed_types: Option<BTreeSet<String>>,
+    /// Whether a declaration asks for all types. The database decides that; see `lists.sql`.
+    pub(crate) wants_all_types: bool,
     /// The columns of its retry policy, by name. A worker's own values are in its declaration.
     pub policy: Map<String, Value>,
     pub declarations: Vec<Declaration>,
@@ -37,11 +39,6 @@ impl StoredConsumer {
     /// A subscriber that is not stored yet.
     pub fn new(name: &str) -> StoredConsumer {
         StoredConsumer { name: name.into(), is_subscribed: Some(true), ..StoredConsumer::default() }
-    }
-
-    /// The declarations whose types and topics count.
-    pub fn current(&self) -> impl Iterator<Item = &Declaration> {
-        self.declarations.iter().filter(|declaration| declaration.lapsed_at.is_none())
     }
 
     /// The options of the file that counts. They stay when the file is gone.
@@ -62,7 +59,7 @@ impl StoredConsumer {
     /// Whether a configuration sends it this stream of its own database. A worker names no streams, so the last
     /// configuration always counts.
     pub(crate) fn declares_stream(&self, stream: &str) -> bool {
-        let present = self.current().filter(|declaration| declaration.is_in_place() || declaration.is_recent);
+        let present = self.declarations.iter().filter(|declaration| declaration.is_in_place() || declaration.is_recent);
         let mut declarations = present.chain(self.highest(DeclarerKind::is_configured));
         declarations.any(|declaration| declaration.options.has_stream(stream))
     }
@@ -125,14 +122,14 @@ impl StoredConsumer {
 
         // A list limits the topics only while somebody still states one.
         let has_list = declarations.iter().any(|it| it.is_in_place() && !it.options.topics.is_unset());
-        selection(&declarations, |options| &options.topics).filter(|_| has_list)
+        selected_topics(&declarations).filter(|_| has_list)
     }
 
     /// The topics that are declared now, if the topics or routes of replaced declarations bring the consumer more.
     pub(crate) fn narrower_topics(&self, stream: &str) -> Option<Vec<String>> {
         let (present, replaced): (Vec<_>, Vec<_>) =
             self.topic_declarations(stream).into_iter().partition(|declaration| declaration.is_in_place());
-        let topics = selection(&present, |options| &options.topics)?;
+        let topics = selected_topics(&present)?;
 
         let routes = Vec::from_iter(present.iter().filter_map(|it| it.options.routes.get(stream)));
         let mut earlier_routes = replaced.iter().filter_map(|it| it.options.routes.get(stream));
@@ -150,18 +147,19 @@ impl StoredConsumer {
             true => it.options.has_stream(stream),
             false => true,
         };
-        self.current().filter(applies).collect()
+        self.declarations.iter().filter(applies).collect()
     }
 
     /// The types that it lists. `None` means all.
     pub fn event_types(&self) -> Option<Vec<String>> {
-        selection(&Vec::from_iter(self.current()), |options| &options.event_types)?;
-        self.named_types().map(Vec::from_iter)
+        let has_list = self.declared_types().next().is_some();
+        self.named_types().filter(|_| has_list && !self.wants_all_types).map(Vec::from_iter)
     }
 
     /// Whether its latest release has given a type to the `new` consumer, and has kept another.
     pub(super) fn stays_beside(&self, new: &StoredConsumer) -> bool {
-        let releases = self.current().filter(|it| it.kind != DeclarerKind::Sql && !it.options.event_types.is_unset());
+        let releases =
+            self.declarations.iter().filter(|it| it.kind != DeclarerKind::Sql && !it.options.event_types.is_unset());
         let Some(latest) = releases.max_by_key(|it| it.declared_at) else { return false };
 
         let kept = latest.options.event_types.listed();
@@ -173,18 +171,22 @@ impl StoredConsumer {
 
     /// The types that anybody has named, even if it also gets all others.
     pub(crate) fn named_types(&self) -> Option<BTreeSet<String>> {
-        let declared = union(&Vec::from_iter(self.current()), |options| &options.event_types);
+        let declared = Some(BTreeSet::from_iter(self.declared_types().cloned())).filter(|types| !types.is_empty());
         declared.into_iter().chain(self.listed_types.clone()).reduce(|declared, listed| &declared | &listed)
+    }
+
+    fn declared_types(&self) -> impl Iterator<Item = &String> {
+        self.declarations.iter().flat_map(|declaration| declaration.options.event_types.listed())
     }
 
     /// The types that its workers never ignore. `None` means all.
     pub(crate) fn wanted_types(&self) -> Option<&BTreeSet<String>> {
-        let wants_all = asks_for_all(&Vec::from_iter(self.current()), |options| &options.event_types);
-        self.listed_types.as_ref().filter(|_| !wants_all)
+        self.listed_types.as_ref().filter(|_| !self.wants_all_types)
     }
 
     pub(crate) fn unlisted(&self) -> Unlisted {
-        let has_declaring_workers = self.current().any(|declaration| declaration.kind == DeclarerKind::Worker);
+        let has_declaring_workers =
+            self.declarations.iter().any(|declaration| declaration.kind == DeclarerKind::Worker);
 
         match (has_declaring_workers, self.has_filtering_workers) {
             (false, _) => Unlisted::Ignore,
@@ -200,26 +202,18 @@ pub fn topic_matches(pattern: &str, topic: &str) -> bool {
     pattern == topic || ErrorMatch::Pattern(pattern.replace('>', "*")).matches(topic)
 }
 
-/// What these declarations ask for together. `None` means all names.
-fn selection(declarations: &[&Declaration], names: fn(&Options) -> &Names) -> Option<Vec<String>> {
-    union(declarations, names).filter(|_| !asks_for_all(declarations, names)).map(Vec::from_iter)
-}
+/// The topics that these declarations ask for together. `None` means all. A configuration without the key asks for all, unless
+/// it leaves the choice to a worker or to SQL.
+fn selected_topics(declarations: &[&Declaration]) -> Option<Vec<String>> {
+    let is_chosen_elsewhere = declarations.iter().any(|it| !it.kind.is_configured() && !it.options.topics.is_unset());
 
-/// `None` if no declaration lists a name.
-fn union(declarations: &[&Declaration], names: fn(&Options) -> &Names) -> Option<BTreeSet<String>> {
-    let listed = declarations.iter().flat_map(|declaration| names(&declaration.options).listed());
-    Some(BTreeSet::from_iter(listed.cloned())).filter(|all| !all.is_empty())
-}
-
-/// A configuration without the key asks for all names, unless it leaves the choice to a worker or to SQL.
-fn asks_for_all(declarations: &[&Declaration], names: fn(&Options) -> &Names) -> bool {
-    let is_chosen_elsewhere = declarations
-        .iter()
-        .any(|declaration| !declaration.kind.is_configured() && !names(&declaration.options).is_unset());
-
-    declarations.iter().any(|declaration| match names(&declaration.options) {
-        Names::All => true,
-        Names::Only(_) => false,
-        Names::Unset => declaration.kind.is_configured() && !is_chosen_elsewhere,
-    })
+    let mut topics = BTreeSet::new();
+    for declaration in declarations {
+        match &declaration.options.topics {
+            Names::All => return None,
+            Names::Unset if declaration.kind.is_configured() && !is_chosen_elsewhere => return None,
+            listed => topics.extend(listed.listed().iter().cloned()),
+        }
+    }
+    (!topics.is_empty()).then(|| Vec::from_iter(topics))
 }

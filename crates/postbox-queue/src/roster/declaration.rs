@@ -139,8 +139,6 @@ pub struct Declaration {
     /// When any process first declared these options.
     pub(crate) first_at: i64,
     pub(crate) live_until: i64,
-    /// When a relay of release 0.5.0 ended it. It then only says which events the consumer was owed.
-    pub(crate) lapsed_at: Option<i64>,
     /// Whether its process still runs.
     pub is_live: bool,
     /// Whether its process has run within [`RESTART_US`].
@@ -161,7 +159,6 @@ impl Declaration {
             options,
             first_at: now,
             live_until: now,
-            lapsed_at: None,
             is_live: false,
             is_recent: true,
             declarer: Uuid::now_v7(),
@@ -173,12 +170,12 @@ impl Declaration {
 
     /// Whether nothing has taken its place.
     pub(crate) fn is_in_place(&self) -> bool {
-        self.lapsed_at.is_none() && self.replaced_at.is_none()
+        self.replaced_at.is_none()
     }
 
     /// Where declarations disagree, the highest wins. Those of running processes come first, and then the latest.
     pub(super) fn rank(&self) -> impl Ord + use<> {
-        let ended_at = self.lapsed_at.or(self.replaced_at).unwrap_or(i64::MAX);
+        let ended_at = self.replaced_at.unwrap_or(i64::MAX);
         (self.is_live, ended_at, self.declared_at, self.declarer)
     }
 }

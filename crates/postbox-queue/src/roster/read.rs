@@ -5,9 +5,9 @@ use super::declaration::{Declaration, DeclarerKind, Options, RESTART_US, is_rate
 use super::heartbeats::SILENCE_MAX;
 use super::heartbeats::{HEARTBEAT_AGE_MAX, Unlisted};
 use super::list::Roster;
-use crate::database::columns::Columns;
 use crate::database::link::Link;
 use crate::database::queue::Queue;
+use crate::store::lease::HELD_BY_MOVE_US;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
@@ -23,38 +23,23 @@ impl Link {
         if version == 0 {
             return Ok(Roster::default());
         }
-        queue.require_current(version)?;
+        queue.require_current("queue", version)?;
 
         // The digest comes first. After a change between these statements, the guard fails, and the caller reads again.
         let digest = queue.digest_sql();
         let summary = format!("SELECT {digest}, {}", queue.dialect.now());
 
-        let consumer_columns = queue.consumer_columns();
-        let declaration_columns = queue.declaration_columns();
-        let read_consumers = format!(
-            "SELECT {consumer_columns}
-             FROM {schema}.queue_consumer c
-             ORDER BY c.consumer",
-            schema = queue.schema,
-        );
-        let read_declarations = format!(
-            "SELECT {declaration_columns}
-             FROM {schema}.queue_declaration d
-             LEFT JOIN {schema}.queue_worker w ON w.consumer = d.consumer AND w.id = d.declarer",
-            schema = queue.schema,
-        );
-
-        let statements = [summary, read_consumers, read_declarations];
+        let statements = [summary, queue.read_consumers_sql(), queue.read_declarations_sql()];
         let rows = self.query(ACTION, statements.join(";")).await?;
         let now = rows[0].int(1)?;
-        let mut guard = format!("({}) = {version} AND {digest} = '{}'", queue.version_sql(), rows[0].text(0));
+        let mut guard = format!("({}) = {version} AND {digest} = '{}'", queue.version_sql("queue"), rows[0].text(0));
 
         let mut consumers: Vec<StoredConsumer> = Vec::new();
         for row in &rows[1..] {
-            if row.text(0) == "consumer" {
-                consumers.push(consumer(row, &consumer_columns, now)?);
-            } else if let Some(owner) = consumers.iter_mut().find(|consumer| consumer.name == row.text(1)) {
-                owner.declarations.push(declaration(row, &declaration_columns, now)?);
+            if row.text("row_type") == "consumer" {
+                consumers.push(consumer(row, now)?);
+            } else if let Some(owner) = consumers.iter_mut().find(|consumer| consumer.name == row.text("consumer")) {
+                owner.declarations.push(declaration(row, now)?);
             }
         }
 
@@ -140,54 +125,54 @@ impl Queue {
         )
     }
 
-    /// The columns of the consumer `c`. Like those of a declaration, they begin with the table and the consumer's name.
-    fn consumer_columns(&self) -> Columns {
+    /// Selects what [`consumer`] reads.
+    fn read_consumers_sql(&self) -> String {
         let schema = &self.schema;
         let dialect = self.dialect;
-        let seen_at = format!("max({})", self.active_until_sql());
         let all_filter =
             self.running_workers_sql("count(*) > 0 AND count(*) = count(w.event_types)", "w.consumer = c.consumer");
+        let wants_all_types = match dialect {
+            Dialect::Postgres => format!("{schema}.queue_wants_all(c.consumer, true)"),
+            Dialect::MySql => {
+                format!(
+                    "c.consumer IN (SELECT t.consumer FROM {schema}.queue_wanted t WHERE t.with_replaced AND t.wants_all)"
+                )
+            }
+        };
 
-        Columns::new([
-            ("table", "'consumer'".into()),
-            ("consumer", "c.consumer".into()),
-            ("revision", "c.revision".into()),
-            ("renamed_to", "c.renamed_to".into()),
-            ("is_new", dialect.flag("c.is_new")),
-            ("may_replace", "c.may_replace".into()),
-            ("is_ordered", dialect.flag("c.is_ordered")),
-            ("event_types", "c.event_types".into()),
-            ("is_subscribed", "CASE WHEN c.is_subscribed THEN 1 WHEN NOT c.is_subscribed THEN 0 END".into()),
-            ("seen_at", format!("(SELECT {seen_at} FROM {schema}.queue_worker w WHERE w.consumer = c.consumer)")),
-            (
-                "expires_at",
-                format!("(SELECT r.expires_us FROM {schema}.queue_receiver r WHERE r.consumer = c.consumer)"),
-            ),
-            ("has_filtering_workers", dialect.flag(&format!("({all_filter})"))),
-            ("attempts_max", "c.attempts_max".into()),
-            ("backoff_ms", "c.backoff_ms".into()),
-            ("backoff_max_ms", "c.backoff_max_ms".into()),
-            ("lease_ms", "c.lease_ms".into()),
-            ("dead_blocks", dialect.flag("c.dead_blocks")),
-            ("rate", "c.rate".into()),
-        ])
+        format!(
+            "SELECT 'consumer' AS row_type, c.consumer, c.revision, c.renamed_to, c.may_replace, c.event_types,
+               c.attempts_max, c.backoff_ms, c.backoff_max_ms, c.lease_ms, c.rate,
+               {dead_blocks} AS dead_blocks,
+               {is_new} AS is_new,
+               {is_ordered} AS is_ordered,
+               {wants_all_types} AS wants_all_types,
+               {has_filtering_workers} AS has_filtering_workers,
+               CASE WHEN c.is_subscribed THEN 1 WHEN NOT c.is_subscribed THEN 0 END AS is_subscribed,
+               (SELECT max({active_until}) FROM {schema}.queue_worker w WHERE w.consumer = c.consumer) AS active_until,
+               (SELECT r.expires_us FROM {schema}.queue_receiver r WHERE r.consumer = c.consumer) AS expires_us
+             FROM {schema}.queue_consumer c
+             ORDER BY c.consumer",
+            dead_blocks = dialect.flag("c.dead_blocks"),
+            is_new = dialect.flag("c.is_new"),
+            is_ordered = dialect.flag("c.is_ordered"),
+            wants_all_types = dialect.flag(&wants_all_types),
+            has_filtering_workers = dialect.flag(&format!("({all_filter})")),
+            active_until = self.active_until_sql(),
+        )
     }
 
-    /// The columns of the declaration `d`, whose worker is `w`.
-    fn declaration_columns(&self) -> Columns {
-        Columns::new([
-            ("table", "'declaration'".into()),
-            ("consumer", "d.consumer".into()),
-            ("declarer", self.uuid_text_sql("d.declarer")),
-            ("kind", "d.kind".into()),
-            ("options", "d.options".into()),
-            ("declared_at", "d.declared_us".into()),
-            ("first_at", "d.first_us".into()),
-            ("live_until", "d.live_until_us".into()),
-            ("replaced_at", "d.replaced_us".into()),
-            ("lapsed_at", "d.lapsed_us".into()),
-            ("seen_at", self.active_until_sql()),
-        ])
+    /// Selects what [`declaration`] reads.
+    fn read_declarations_sql(&self) -> String {
+        format!(
+            "SELECT 'declaration' AS row_type, d.consumer, {declarer} AS declarer, d.kind, d.options,
+               d.declared_us, d.first_us, d.live_until_us, d.replaced_us, {active_until} AS active_until
+             FROM {schema}.queue_declaration d
+             LEFT JOIN {schema}.queue_worker w ON w.consumer = d.consumer AND w.id = d.declarer",
+            declarer = self.uuid_text_sql("d.declarer"),
+            active_until = self.active_until_sql(),
+            schema = self.schema,
+        )
     }
 }
 
@@ -196,44 +181,44 @@ fn alive_until(seen_at: Option<i64>) -> i64 {
     seen_at.map_or(0, |at| at + SILENCE_MAX.as_micros() as i64)
 }
 
-fn consumer(row: &Row, columns: &Columns, now: i64) -> Result<StoredConsumer, SourceError> {
-    let listed_types = row.optional_text(columns.at("event_types")).map(|list| serde_json::from_str(&list)).transpose();
+fn consumer(row: &Row, now: i64) -> Result<StoredConsumer, SourceError> {
+    let listed_types = row.optional_text("event_types").map(|list| serde_json::from_str(&list)).transpose();
 
     let mut policy = Map::new();
     for (column, default) in policy_columns() {
         let value = match default {
-            Value::Bool(_) => json!(row.flag(columns.at(column))?),
-            Value::Number(_) => json!(row.int(columns.at(column))?),
-            _ => json!(row.optional_string(columns.at(column))),
+            Value::Bool(_) => json!(row.flag(column)?),
+            Value::Number(_) => json!(row.int(column)?),
+            _ => json!(row.optional_string(column)),
         };
         policy.insert(column.into(), value);
     }
 
     Ok(StoredConsumer {
-        name: row.text(columns.at("consumer")),
-        revision: row.int(columns.at("revision"))?,
-        renamed_to: row.optional_string(columns.at("renamed_to")),
-        is_new: row.flag(columns.at("is_new"))?,
-        may_replace: row.optional_string(columns.at("may_replace")),
-        is_unordered: !row.flag(columns.at("is_ordered"))?,
+        name: row.text("consumer"),
+        revision: row.int("revision")?,
+        renamed_to: row.optional_string("renamed_to"),
+        is_new: row.flag("is_new")?,
+        may_replace: row.optional_string("may_replace"),
+        is_unordered: !row.flag("is_ordered")?,
         listed_types: listed_types.map_err(|_| unreadable(row))?,
-        is_subscribed: row.optional_int(columns.at("is_subscribed"))?.map(|flag| flag == 1),
-        has_live_worker: alive_until(row.micros(columns.at("seen_at"))?) > now,
-        // A move holds the lease without an end.
-        has_live_receiver: row.optional_int(columns.at("expires_at"))?.is_some_and(|at| at > now && at < i64::MAX),
-        has_filtering_workers: row.flag(columns.at("has_filtering_workers"))?,
+        wants_all_types: row.flag("wants_all_types")?,
+        is_subscribed: row.optional_int("is_subscribed")?.map(|flag| flag == 1),
+        has_live_worker: alive_until(row.micros("active_until")?) > now,
+        has_live_receiver: row.optional_int("expires_us")?.is_some_and(|at| at > now && at != HELD_BY_MOVE_US),
+        has_filtering_workers: row.flag("has_filtering_workers")?,
         policy,
         declarations: Vec::new(),
     })
 }
 
-fn declaration(row: &Row, columns: &Columns, now: i64) -> Result<Declaration, SourceError> {
-    let kind = DeclarerKind::ALL.into_iter().find(|kind| kind.name() == row.text(columns.at("kind")));
-    let seen_at = row.micros(columns.at("seen_at"))?;
-    let live_until = row.int(columns.at("live_until"))?.max(alive_until(seen_at));
+fn declaration(row: &Row, now: i64) -> Result<Declaration, SourceError> {
+    let kind = DeclarerKind::ALL.into_iter().find(|kind| kind.name() == row.text("kind"));
+    let seen_at = row.micros("active_until")?;
+    let live_until = row.int("live_until_us")?.max(alive_until(seen_at));
 
     // MySQL accepts a repeated key, of which only a `Value` keeps one.
-    let options = serde_json::from_str(&row.text(columns.at("options"))).and_then(serde_json::from_value);
+    let options = serde_json::from_str(&row.text("options")).and_then(serde_json::from_value);
     let mut options: Options = options.map_err(|_| unreadable(row))?;
 
     // The policy's values go into statements. The options also hold the ids of the process and, on MySQL, of the worker.
@@ -244,14 +229,13 @@ fn declaration(row: &Row, columns: &Columns, now: i64) -> Result<Declaration, So
     });
 
     Ok(Declaration {
-        declarer: row.text(columns.at("declarer")).parse().map_err(|_| unreadable(row))?,
+        declarer: row.text("declarer").parse().map_err(|_| unreadable(row))?,
         kind: kind.ok_or_else(|| unreadable(row))?,
         options,
-        declared_at: row.int(columns.at("declared_at"))?,
-        first_at: row.int(columns.at("first_at"))?,
+        declared_at: row.int("declared_us")?,
+        first_at: row.int("first_us")?,
         live_until,
-        replaced_at: row.optional_int(columns.at("replaced_at"))?,
-        lapsed_at: row.optional_int(columns.at("lapsed_at"))?,
+        replaced_at: row.optional_int("replaced_us")?,
         is_live: live_until > now,
         is_recent: live_until > now - RESTART_US,
         has_worker: seen_at.is_some(),
@@ -261,7 +245,7 @@ fn declaration(row: &Row, columns: &Columns, now: i64) -> Result<Declaration, So
 fn unreadable(row: &Row) -> SourceError {
     refused(format!(
         "consumer {} has a row in queue_{} that this release cannot read; hint: if it was edited, restore it",
-        row.text(1),
-        row.text(0)
+        row.text("consumer"),
+        row.text("row_type")
     ))
 }

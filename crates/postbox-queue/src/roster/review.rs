@@ -2,11 +2,8 @@
 
 use super::consumer::{MAIN_STREAM, StoredConsumer};
 use super::declaration::{Declaration, DeclarerKind, Names, Options, RESTART_US, policy_columns};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use std::collections::BTreeSet;
-
-/// The default of `attempts_max` up to release 0.6.0.
-const ATTEMPTS_MAX_EARLIER: u32 = 10;
 
 /// The consumer as it should be stored at `now`.
 pub(super) fn review(stored: &StoredConsumer, now: i64) -> StoredConsumer {
@@ -15,10 +12,6 @@ pub(super) fn review(stored: &StoredConsumer, now: i64) -> StoredConsumer {
 
     let before = consumer.clone();
     for declaration in &mut consumer.declarations {
-        if declaration.is_live {
-            declaration.lapsed_at = None;
-        }
-
         if declaration.is_live || declaration.kind == DeclarerKind::Worker {
             declaration.replaced_at = None;
         } else if declaration.is_in_place() && before.declarations.iter().any(|other| replaces(other, declaration)) {
@@ -97,21 +90,15 @@ fn shared_policy(consumer: &StoredConsumer) -> Map<String, Value> {
 
         let value = match setters.max_by_key(|declaration| declaration.rank()) {
             Some(highest) => highest.options.policy.get(column).cloned(),
-            None => (is_left_over || is_earlier_default(consumer, column)).then_some(default),
+            None => is_left_over.then_some(default),
         };
         policy.extend(value.map(|value| (column.to_owned(), value)));
     }
     policy
 }
 
-/// Whether the column has the default of an earlier release. The migration replaces such a value, but a relay of that
-/// release stores it again during a rolling upgrade or after a rollback.
-fn is_earlier_default(consumer: &StoredConsumer, column: &str) -> bool {
-    column == "attempts_max" && consumer.policy.get(column) == Some(&json!(ATTEMPTS_MAX_EARLIER))
-}
-
 /// Whether a configuration that is in place subscribes the consumer. `None` if it has none.
 fn subscribes(consumer: &StoredConsumer) -> Option<bool> {
-    let configured = consumer.current().filter(|it| it.kind.is_configured() && it.is_in_place());
+    let configured = consumer.declarations.iter().filter(|it| it.kind.is_configured() && it.is_in_place());
     configured.map(|declaration| declaration.options.is_fed_by(MAIN_STREAM)).max()
 }

@@ -56,9 +56,7 @@ fn topics(letters: &str) -> Value {
 fn types_only_grow() {
     for kind in [File, Worker, Sql] {
         let mut timeline = Timeline::default();
-        for (options, expected) in
-            [(types("ab"), "ab"), (types("c"), "abc"), (json!({ "event_types": null }), "all"), (types("a"), "all")]
-        {
+        for (options, expected) in [(types("ab"), "ab"), (types("c"), "abc"), (types("a"), "abc")] {
             let process = timeline.start(kind, options);
             timeline.wait(YEAR_US);
             assert_eq!(timeline.types(), expected);
@@ -115,15 +113,6 @@ fn the_types_of_a_stopped_worker_stay() {
 }
 
 #[test]
-fn a_file_without_types_gets_all_at_once() {
-    let mut timeline = Timeline::default();
-    timeline.start(File, types("a"));
-    timeline.start(File, json!({}));
-
-    assert_eq!(timeline.types(), "all");
-}
-
-#[test]
 fn only_an_edited_file_resets_a_setting() {
     for (successor, attempts) in [(Flag, 3), (Worker, 3), (File, 300)] {
         let mut timeline = Timeline::default();
@@ -145,19 +134,6 @@ fn a_worker_changes_no_stored_setting() {
 
     assert_eq!(timeline.consumer.policy["attempts_max"], 3);
     assert_eq!(timeline.consumer.policy.get("dead_blocks"), None);
-}
-
-#[test]
-fn ten_attempts_stay_only_if_a_declaration_asks_for_them() {
-    for (stored, options, attempts) in
-        [(10, json!({}), 300), (10, json!({ "attempts_max": 10 }), 10), (7, json!({}), 7)]
-    {
-        let mut timeline = Timeline::default();
-        timeline.consumer.policy.insert("attempts_max".into(), json!(stored));
-
-        timeline.start(Sql, options);
-        assert_eq!(timeline.consumer.policy["attempts_max"], attempts);
-    }
 }
 
 #[test]

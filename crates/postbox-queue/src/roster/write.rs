@@ -34,7 +34,7 @@ pub struct OwnDeclaration {
 impl OwnDeclaration {
     fn is_missing_from(&self, roster: &Roster) -> bool {
         let Some(consumer) = roster.get(&self.consumer) else { return true };
-        consumer.renamed_to.is_none() && consumer.current().all(|stored| stored.declarer != self.declarer())
+        consumer.renamed_to.is_none() && consumer.declarations.iter().all(|stored| stored.declarer != self.declarer())
     }
 
     /// The same for all connections of a process. A program that embeds several configurations gets one for each.
@@ -153,7 +153,7 @@ impl Queue {
 
         let declarer = own.declarer();
         let renew_before = roster.now + lifetime.mul_f64(0.8).as_micros() as i64;
-        match consumer.and_then(|consumer| consumer.current().find(|stored| stored.declarer == declarer)) {
+        match consumer.and_then(|consumer| consumer.declarations.iter().find(|stored| stored.declarer == declarer)) {
             Some(stored) if lifetime.is_zero() || stored.live_until > renew_before => Vec::new(),
             Some(_) => vec![self.renew_sql(own, lifetime)],
             None => self.add_declaration_sql(own, roster, lifetime),
@@ -246,11 +246,10 @@ impl Queue {
                 Some(after) if after == before => {}
                 Some(after) => statements.push(format!(
                     "UPDATE {schema}.queue_declaration
-                     SET first_us = {first}, replaced_us = {replaced}, lapsed_us = {lapsed}
+                     SET first_us = {first}, replaced_us = {replaced}
                      WHERE {row}",
                     first = after.first_at,
                     replaced = json!(after.replaced_at),
-                    lapsed = json!(after.lapsed_at),
                 )),
             }
         }

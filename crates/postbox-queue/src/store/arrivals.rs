@@ -13,7 +13,7 @@ impl Writer {
     /// `queue_type` must have the types of these events. It costs a statement only for the first event of a type.
     pub(super) async fn record_arrivals(&self, events: &[QueueEvent]) -> Result<(), SourceError> {
         let is_recorded = |event: &&QueueEvent| {
-            event.repeat_of.is_none() && matches!(event.outcome, Outcome::Apply | Outcome::Offer | Outcome::Keep)
+            event.repeat_of.is_none() && matches!(event.outcome, Outcome::Apply | Outcome::Offer | Outcome::Aside)
         };
         let types = events.iter().filter(is_recorded).map(|event| &event.event_type);
 

@@ -6,6 +6,9 @@ use postbox_db::internal::sql::Dialect;
 use sha2::{Digest as _, Sha256};
 use uuid::Uuid;
 
+/// The `reason` of an event that has come with the id of another.
+pub const REUSED_ID: &str = "reused_id";
+
 /// A decoded message. No text contains a NUL character.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct QueueEvent {
@@ -36,6 +39,8 @@ pub(crate) struct QueueEvent {
     pub(crate) published_at: Option<i64>,
     /// Whether a rebuild delivers it again, although the inbox may have it.
     pub(crate) is_repeat: bool,
+    /// Whether it came with the id of another event, and has got a new one.
+    pub(crate) has_reused_id: bool,
 }
 
 /// What becomes of a message.
@@ -46,7 +51,7 @@ pub(crate) enum Outcome {
     /// It is queued although the consumer does not list its type. A worker decides whether to apply it.
     Offer,
     /// The consumer does not list its type, which is new. It is stored outside its lane, for a handler that may come.
-    Keep,
+    Aside,
     /// The message is not queued. Only the inbox, which drops duplicates, records its id.
     Ignore,
     /// It keeps its place in its aggregate, but is dead for this reason.
@@ -55,8 +60,8 @@ pub(crate) enum Outcome {
     Undecodable(String),
     /// It is dead for this reason, and blocks nothing unless the consumer requires sequence order.
     Skipped(String),
-    /// It is stored as discarded, for this reason.
-    SetAside(String),
+    /// It may be a repeat, for this reason, and is only stored for an operator.
+    Discarded(String),
 }
 
 impl QueueEvent {
@@ -110,6 +115,16 @@ impl QueueEvent {
         is_unlisted && self.outcome == Outcome::Apply && !self.event_type.is_empty() && !policy.requires_sequence
     }
 
+    /// The value of the column `reason`.
+    pub(super) fn reason(&self) -> Option<&'static str> {
+        match self.outcome {
+            Outcome::Aside => Some("new_type"),
+            Outcome::Discarded(_) => Some("possible_repeat"),
+            Outcome::Skipped(_) if self.has_reused_id => Some(REUSED_ID),
+            _ => None,
+        }
+    }
+
     /// The state that the event is stored in, and its error. `new` is ready for a worker, and `early` waits until all
     /// lower `aggregate_seq` have arrived. `dead` blocks its lane, whereas `skipped` is dead without blocking.
     ///
@@ -124,11 +139,11 @@ impl QueueEvent {
             Outcome::Ignore => ("ignored", None),
             _ if self.is_unlisted(policy) => ("ignored", None),
             Outcome::Undecodable(error) => ("raw", Some(error)),
-            Outcome::SetAside(error) => ("discarded", Some(error)),
+            Outcome::Discarded(error) => ("discarded", Some(error)),
             _ if policy.requires_sequence && !is_numbered => ("skipped", Some(UNNUMBERED)),
             Outcome::Apply if policy.requires_sequence => ("early", None),
             Outcome::Apply | Outcome::Offer => ("new", None),
-            Outcome::Keep => ("aside", Some(crate::database::queue::KEPT_REASON)),
+            Outcome::Aside => ("aside", Some("its type is new, so it is kept for a handler")),
             Outcome::Dead(error) | Outcome::Skipped(error) if policy.requires_sequence => ("early", Some(error)),
             Outcome::Dead(error) if policy.dead_blocks => ("dead", Some(error)),
             Outcome::Dead(error) | Outcome::Skipped(error) => ("skipped", Some(error)),

@@ -301,9 +301,9 @@ async fn new_row<'a>(
 
             outline.outcome = match event.outcome {
                 Outcome::Undecodable(_) => Outcome::Undecodable(reason),
-                Outcome::Skipped(_) | Outcome::SetAside(_) => event.outcome.clone(),
+                Outcome::Skipped(_) | Outcome::Discarded(_) => event.outcome.clone(),
                 // The consumer may never want it, so it must not block its aggregate.
-                Outcome::Offer | Outcome::Keep => Outcome::Skipped(reason),
+                Outcome::Offer | Outcome::Aside => Outcome::Skipped(reason),
                 _ => Outcome::Dead(reason),
             };
         }
@@ -414,7 +414,7 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
     let or_keep = " ON DUPLICATE KEY UPDATE head = head";
     statements.extend(inserts(&format!("{schema}.queue_lane (consumer, lane, head, due_at)"), lanes, or_keep));
 
-    let kept = events.iter().filter(|event| event.outcome == Outcome::Keep);
+    let kept = events.iter().filter(|event| event.outcome == Outcome::Aside);
     let kept_types = BTreeSet::from_iter(kept.map(|event| SQL.literal(&event.event_type)));
     statements.extend(inserts(
         &format!("{schema}.queue_unhandled (consumer, event_type, since, aside_at)"),
@@ -441,7 +441,7 @@ fn insert_statements(writer: &Writer, events: &[Cow<'_, QueueEvent>], part: Part
 /// The columns that [`QueueRow::values_sql`] fills, in its order.
 const QUEUE_COLUMNS: &str = "consumer, lane, id, event_id, state, is_raw, received_at, aggregate_seq, schema_version, \
     topic, event_type, aggregate_type, aggregate_id, content_type, headers, error, payload, digest, last_outcome, \
-    published_at, is_backfill, is_repeat, aggregate_lane";
+    published_at, is_backfill, is_repeat, aggregate_lane, reason";
 
 /// A new row of the table `queue`. `consumer` and `lane` are SQL values.
 struct QueueRow<'a> {
@@ -474,7 +474,8 @@ impl QueueRow<'_> {
         format!(
             "({consumer}, {lane}, {id}, {event_id}, '{state}', {is_raw}, utc_timestamp(6), {aggregate_seq}, \
              {schema_version}, {texts}, {error}, {payload}, {digest}, {last_outcome}, \
-             {published_at}, {is_backfill}, {is_repeat}, {aggregate_lane})",
+             {published_at}, {is_backfill}, {is_repeat}, {aggregate_lane}, {reason})",
+            reason = SQL.optional(event.reason()),
             published_at = event.published_sql(SQL),
             is_backfill = event.past_id.is_some(),
             is_repeat = event.is_repeat,

@@ -100,7 +100,7 @@ impl Queue {
     pub(crate) async fn join_pieces(&self, rows: &str) -> Result<(), SourceError> {
         let schema = &self.schema;
         let find_pieces = format!(
-            "SELECT consumer, hex(event_id), sum(length(bytes)), @@max_allowed_packet
+            "SELECT consumer, hex(event_id) AS event_hex, sum(length(bytes)) AS event_bytes, @@max_allowed_packet AS packet_bytes
              FROM {schema}.queue_piece
              WHERE (consumer, event_id) IN (SELECT consumer, event_id FROM {rows} AND state <> 'early')
              GROUP BY consumer, event_id"
@@ -108,11 +108,11 @@ impl Queue {
 
         for row in self.query(ACTION, find_pieces).await? {
             let pieces = Pieces {
-                consumer: row.text(0),
-                event_id: row.text(1).parse().expect("the column holds a UUID"),
-                bytes: row.int(2)? as usize,
+                consumer: row.text("consumer"),
+                event_id: row.text("event_hex").parse().expect("the column holds a UUID"),
+                bytes: row.int("event_bytes")? as usize,
             };
-            let packet_bytes = row.int(3)? as usize;
+            let packet_bytes = row.int("packet_bytes")? as usize;
 
             let join = pieces.join_sql(self, packet_bytes).map_err(refused)?;
             let name = self.dialect.literal(&pieces.consumer);

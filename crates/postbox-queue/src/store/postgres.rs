@@ -228,9 +228,9 @@ fn is_stored(row: &Row) -> bool {
     row.get::<_, Option<i32>>(0).is_some()
 }
 
-/// The parameters `$4` to `$17` and `$19`, which are the arrays of `queue_store`. `$18` has the id of each unlisted event,
+/// The parameters `$4` to `$17`, `$19` and `$20`, which are the arrays of `queue_store`. `$18` has the id of each unlisted event,
 /// and NULL for each other.
-fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: bool) -> [Parameter<'a>; 16] {
+fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: bool) -> [Parameter<'a>; 17] {
     fn column<'a, T: ToSql + Send + Sync + 'a>(
         events: &[(&'a QueueEvent, &'a Policy)],
         kind: Type,
@@ -240,6 +240,7 @@ fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: 
     }
 
     let id = |event: &QueueEvent| event.event_id.simple().to_string();
+    let has_reasons = events.iter().any(|(event, _)| event.reason().is_some());
     [
         column(events, Type::TEXT_ARRAY, |event, _| id(event)),
         column(events, Type::TEXT_ARRAY, |event, _| event.lane().simple().to_string()),
@@ -257,6 +258,7 @@ fn event_parameters<'a>(events: &[(&'a QueueEvent, &'a Policy)], with_payloads: 
         column(events, Type::INT8_ARRAY, |event, _| event.digest.0),
         column(events, Type::TEXT_ARRAY, |event, policy| event.is_unlisted(policy).then(|| id(event))),
         column(events, Type::INT8_ARRAY, |event, _| event.published_us()),
+        column(if has_reasons { events } else { &[] }, Type::TEXT_ARRAY, |event, _| event.reason()),
     ]
 }
 
@@ -273,7 +275,7 @@ fn enqueue_group_sql(queue: &Queue, guard: &str, has_unlisted: bool) -> String {
            SELECT s.*, {schema}.queue_store(
              s.consumer, NULL, $3[s.n], $4{own}::uuid[], $5{own}::uuid[], $6{own}, $7{own}, $8{own}, $9{own}, $10{own},
              $11{own}, $12{own}, $13{own}, $14{own}, $15{own}::json[], $16{own}, $17{own}, $19{own},
-             NULL, {revision}
+             NULL, {revision}, $20{own}
            ) AS stored
            FROM (
              SELECT n, $1[n] AS consumer, coalesce($2[n - 1], 0) + 1 AS first, $2[n] AS last
@@ -316,7 +318,7 @@ fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Op
          ), batch AS MATERIALIZED (
            SELECT {schema}.queue_store(
              $1, $2, $3, $4::uuid[], $5::uuid[], $6, $7, $8, $9, $10, $11, $12, $13, $14, $15::json[],
-             {payloads}, $17, $19, $21, {revision}
+             {payloads}, $17, $19, $22, {revision}, $20
            ) AS stored
            FROM admitted
            {set_past_ids}
@@ -325,7 +327,7 @@ fn enqueue_sql(writer: &Writer, part: Part<'_>, has_unlisted: bool, uploaded: Op
          FROM batch",
         admission = admission_sql(writer, part),
         revision = if is_from_stream { revision_sql(&writer.queue.schema, "$1") } else { "NULL".into() },
-        set_past_ids = if is_past { "WHERE set_config('postbox.past_ids', $20::text, true) <> ''" } else { "" },
+        set_past_ids = if is_past { "WHERE set_config('postbox.past_ids', $21::text, true) <> ''" } else { "" },
         schema = writer.queue.schema,
         payloads = uploaded.map_or("$16".into(), |object| format!("ARRAY[lo_get({object})]")),
         count_unlisted =

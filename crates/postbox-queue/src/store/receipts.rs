@@ -1,6 +1,5 @@
 //! What a consumer's database remembers of past events: which have arrived, and which of those were only ignored.
 
-use super::screening::SET_ASIDE;
 use crate::database::link::Link;
 use crate::database::queue::Queue;
 use crate::roster::additions::Additions;
@@ -134,7 +133,7 @@ impl Link {
              FROM (
                SELECT {event_type} AS event_type
                FROM {schema}.queue
-               WHERE {own_rows} AND state = 'discarded' AND error = '{TYPE_REMOVED}'
+               WHERE {own_rows} AND state = 'discarded' AND reason = 'type_removed'
              ) removed
              WHERE {is_wanted}
              GROUP BY event_type
@@ -160,12 +159,8 @@ impl Link {
     }
 
     /// The inbox may have forgotten the events that were written up to this time, in microseconds since the Unix epoch.
-    /// `None` if none of the consumer's ids has expired, or if the inbox is too old to tell.
+    /// `None` if none of the consumer's ids has expired.
     pub async fn horizon(&self, consumer: &str) -> Result<Option<i64>, SourceError> {
-        if !self.has_horizon_table().await? {
-            return Ok(None);
-        }
-
         let read_horizon = format!(
             "SELECT {newest}
              FROM {schema}.inbox_horizon
@@ -201,7 +196,7 @@ impl Link {
         let count_events = format!(
             "SELECT count(*)
              FROM {schema}.queue
-             WHERE {own_rows} AND state = 'discarded' AND error LIKE '%{SET_ASIDE}%'",
+             WHERE {own_rows} AND state = 'discarded' AND reason = 'possible_repeat'",
             schema = self.queue.schema,
             own_rows = self.queue.consumers_sql(Some(consumer)),
         );
@@ -229,10 +224,10 @@ impl Link {
     pub async fn memory(&self, consumer: &str) -> Result<Memory, SourceError> {
         let queue = &self.queue;
         let read_limits = format!(
-            "SELECT {retained_from},
-               (SELECT {moved_at} FROM {schema}.queue_operation WHERE {own_rows} AND verb = 'seek'),
-               (SELECT ids_changed_us FROM {schema}.queue_consumer WHERE {own_rows}),
-               {now}",
+            "SELECT {retained_from} AS retained_from,
+               (SELECT {moved_at} FROM {schema}.queue_operation WHERE {own_rows} AND verb = 'seek') AS moved_at,
+               (SELECT ids_changed_us FROM {schema}.queue_consumer WHERE {own_rows}) AS ids_changed_at,
+               {now} AS now_us",
             now = queue.dialect.micros(queue.now_sql()),
             retained_from = queue.dialect.micros(&queue.retained_from_sql()),
             moved_at = queue.dialect.micros("max(at)"),
@@ -241,9 +236,9 @@ impl Link {
         );
 
         let row = &self.query(ACTION, read_limits).await?[0];
-        let moved_at = row.micros(1)?.max(row.optional_int(2)?).unwrap_or_default();
-        let retained_from = row.micros(0)?.unwrap_or_default();
-        let retention = Duration::from_micros(row.micros(3)?.unwrap_or_default().abs_diff(retained_from));
+        let moved_at = row.micros("moved_at")?.max(row.optional_int("ids_changed_at")?).unwrap_or_default();
+        let retained_from = row.micros("retained_from")?.unwrap_or_default();
+        let retention = Duration::from_micros(row.micros("now_us")?.unwrap_or_default().abs_diff(retained_from));
         Ok(Memory { retention, retained_from, moved_at })
     }
 

@@ -30,9 +30,9 @@ impl Writer {
 
         let queue = &self.queue;
         let read_messages = format!(
-            "SELECT id, {event_id}, topic, event_type, headers,
-               CASE WHEN octet_length(payload) <= {bytes_max} THEN {payload} END,
-               coalesce(octet_length(payload), 0)
+            "SELECT id, {event_id} AS event_id, topic, event_type, headers,
+               CASE WHEN octet_length(payload) <= {bytes_max} THEN {payload} END AS body,
+               octet_length(payload) AS body_bytes
              FROM {schema}.queue
              WHERE consumer = {name} AND lane IN ({lanes}) AND state = 'reread'
              ORDER BY id",
@@ -44,16 +44,16 @@ impl Writer {
         );
         let reread = |row: &Row| {
             Ok(Reread {
-                id: row.int(0)?,
+                id: row.int("id")?,
                 event: QueueEvent {
-                    event_id: row.text(1).parse().expect("the column holds a UUID"),
-                    topic: row.text(2),
-                    event_type: row.text(3),
-                    headers: row.text(4),
-                    payload: queue.payload(row, 5),
+                    event_id: row.text("event_id").parse().expect("the column holds a UUID"),
+                    topic: row.text("topic"),
+                    event_type: row.text("event_type"),
+                    headers: row.text("headers"),
+                    payload: queue.payload(row, "body"),
                     ..QueueEvent::default()
                 },
-                is_too_large: row.int(6)? as usize > bytes_max,
+                is_too_large: row.int("body_bytes")? as usize > bytes_max,
             })
         };
         self.query(ACTION, read_messages).await?.iter().map(reread).collect()

@@ -16,9 +16,6 @@ use uuid::Uuid;
 /// Is part of the error of each event that was set aside, so that an operator can select those.
 pub(crate) const SET_ASIDE: &str = "may have been applied";
 
-/// Is part of the error of each event that has come with the id of another. Queues store it, so it must never change.
-pub(crate) const HAS_REUSED_ID: &str = "belongs to an earlier event of another type or aggregate";
-
 /// What the inbox has for the ids of a batch.
 #[derive(Default)]
 struct Records {
@@ -70,7 +67,7 @@ impl Writer {
             // A known event is dropped as a duplicate, unless its id expires before the batch is stored.
             if is_known || may_be_forgotten {
                 set_aside += usize::from(!is_known);
-                event.outcome = Outcome::SetAside(format!(
+                event.outcome = Outcome::Discarded(format!(
                     "the event came again, and {SET_ASIDE} before its id expired from the inbox; hint: to apply it \
                      anyway, retry it with --state discarded"
                 ));
@@ -91,14 +88,15 @@ impl Writer {
         let name = format!("postbox.reused_id\n{id}\n{}", event.digest.0);
         event.event_id = postbox::to_event_id(&name).expect("the name is not empty");
         event.is_repeat = false;
+        event.has_reused_id = true;
 
         if self.wants(event) {
             event.outcome = Outcome::Skipped(format!(
-                "its id {id} {HAS_REUSED_ID}; hint: have the producer give each event its own id; to apply this one \
-                 too, retry it by its new id {}",
+                "its id {id} belongs to an earlier event of another type or aggregate; hint: have the producer give each \
+                 event its own id; to apply this one too, retry it by its new id {}",
                 event.event_id
             ));
-        } else if matches!(event.outcome, Outcome::Offer | Outcome::Keep) {
+        } else if matches!(event.outcome, Outcome::Offer | Outcome::Aside) {
             // A later handler must not apply it unnoticed, so it is ignored like any other event of an unlisted type.
             event.outcome = Outcome::Apply;
         }

@@ -56,10 +56,10 @@ impl TopicProgress {
     /// Reads a row of [`Queue::progress_sql`].
     fn from_row(row: &Row) -> Result<TopicProgress, SourceError> {
         Ok(TopicProgress {
-            revision: row.int(0)?,
-            position: row.optional_string(1),
-            is_from_other_database: row.flag(2)?,
-            notice: row.optional_string(3),
+            revision: row.int("revision")?,
+            position: row.optional_string("own_position"),
+            is_from_other_database: row.flag("is_from_other_database")?,
+            notice: row.optional_string("recent_notice"),
         })
     }
 }
@@ -90,9 +90,9 @@ impl Queue {
         let dialect = self.dialect;
         format!(
             "SELECT revision,
-               CASE WHEN broker = {broker} THEN position END,
-               {is_from_other_database},
-               CASE WHEN notice_us > {now} - {NOTICE_MICROS} THEN notice END
+               CASE WHEN broker = {broker} THEN position END AS own_position,
+               {is_from_other_database} AS is_from_other_database,
+               CASE WHEN notice_us > {now} - {NOTICE_MICROS} THEN notice END AS recent_notice
              FROM {schema}.queue_topic
              WHERE {topic_row}",
             broker = dialect.literal(broker),

@@ -43,7 +43,7 @@ impl Link {
             if policy.unlisted == Unlisted::Queue {
                 admitted.push((index, Outcome::Offer));
             } else if new_types.contains(&*event.event_type) {
-                admitted.push((index, Outcome::Keep));
+                admitted.push((index, Outcome::Aside));
             }
         }
         Ok(admitted)

@@ -203,9 +203,10 @@ fn add_readiness_problems(app: &App, problems: &mut Vec<Problem>) {
     }
 }
 
-fn measure_consumer(Consumer { status, .. }: &Consumer<'_>) -> (String, Measures) {
+fn measure_consumer(consumer: &Consumer<'_>) -> (String, Measures) {
+    let status = &consumer.status;
     let measures = Measures {
-        rate: status.work.as_ref().map(|work| work.rate),
+        rate: consumer.work().map(|work| work.rate),
         lag_s: status.lag.unwrap_or_default().as_secs_f64(),
         latency_s: None,
         retry: status.retry,

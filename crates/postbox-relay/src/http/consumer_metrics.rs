@@ -12,8 +12,7 @@ use std::fmt::Error;
 /// A metric's name, its help text, and the function that reads its value.
 type Metric<T> = (&'static str, &'static str, fn(&ConsumerStatus) -> T);
 
-/// A gauge without a value is omitted. For example, `work` describes the workers, and is `None` on the first version of the
-/// queue's schema, which has no heartbeats.
+/// A gauge without a value is omitted.
 const GAUGES: &[Metric<Option<f64>>] = &[
     (
         "postbox_consumer_lag_seconds",
@@ -37,20 +36,18 @@ const GAUGES: &[Metric<Option<f64>>] = &[
     ("postbox_paused_consumers", "1 while an operator has paused the consumer", |status| {
         Some(f64::from(u8::from(status.pause.is_some())))
     }),
-    ("postbox_consumer_live_workers", "Workers that send heartbeats", |status| {
-        status.live_workers().map(|count| count as f64)
-    }),
+    ("postbox_consumer_live_workers", "Workers that send heartbeats", |status| Some(status.live_workers() as f64)),
     ("postbox_unattended_consumers", "1 while events are due and no worker is alive", |status| {
         Some(f64::from(u8::from(status.lacks_worker())))
     }),
     ("postbox_consumer_longest_handler_seconds", "How long the oldest running handler has run, or 0", |status| {
-        Some(status.work.as_ref()?.running.first().map_or(0.0, |running| running.duration.as_secs_f64()))
+        Some(status.work.running.first().map_or(0.0, |running| running.duration.as_secs_f64()))
     }),
     ("postbox_consumer_unhandled_events", "Events of a listed type that wait for a handler", |status| {
-        Some(status.work.as_ref()?.unhandled as f64)
+        Some(status.work.unhandled as f64)
     }),
     ("postbox_consumer_aside_events", "Events that have stepped aside until a worker has a handler", |status| {
-        Some(status.work.as_ref()?.aside.values().sum::<u64>() as f64)
+        Some(status.work.aside.values().sum::<u64>() as f64)
     }),
 ];
 
@@ -59,11 +56,9 @@ const COUNTERS: &[Metric<u64>] = &[
     ("postbox_consumer_duplicate_events", "Messages dropped as duplicates, by all receivers", |status| {
         status.duplicates
     }),
-    ("postbox_consumer_failed_attempts", "Attempts that handlers have used", |status| {
-        status.work.as_ref().map_or(0, |work| work.failures)
-    }),
+    ("postbox_consumer_failed_attempts", "Attempts that handlers have used", |status| status.work.failures),
     ("postbox_consumer_ignored_events", "Events dropped because their type is not listed", |status| {
-        status.work.as_ref().map_or(0, |work| work.ignored)
+        status.work.ignored
     }),
 ];
 

@@ -8,7 +8,7 @@ use super::sources::{Partial, Service};
 use crate::config::Database;
 use crate::failure::Failure;
 use crate::receivers;
-use postbox_queue::internal::{ConsumerStatus, Running, WorkerStatus};
+use postbox_queue::internal::{ConsumerStatus, Running, Work, WorkerStatus};
 use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::Finding;
 use postbox_sources::internal::objects;
@@ -27,6 +27,8 @@ pub(crate) struct Consumer<'a> {
     pub(crate) topics: &'a [String],
     /// The types that it handles, and of which no event has arrived.
     pub(crate) never_arrived: Vec<String>,
+    /// Whether the database knows the consumer. Otherwise its status is empty.
+    is_registered: bool,
     pub(crate) status: ConsumerStatus,
 }
 
@@ -41,11 +43,15 @@ impl Consumer<'_> {
         self.needs_receiver && self.status.receiver.is_none()
     }
 
+    /// `None` until the consumer is registered, because nothing is measured before that.
+    pub(crate) fn work(&self) -> Option<&Work> {
+        self.is_registered.then_some(&self.status.work)
+    }
+
     /// The form that `postbox status --json` and the API share.
     pub(crate) fn to_json(&self) -> Value {
         let status = &self.status;
-        // The first version of the queue's schema does not track workers, so their fields are null there.
-        let work = status.work.as_ref();
+        let work = self.work();
         json!({
             "source": self.database.name,
             "consumer": status.consumer,
@@ -135,6 +141,7 @@ impl Service {
                 needs_receiver: !section.is_fed_by_streams(),
                 topics: &section.topics,
                 never_arrived: self.never_arrived(database, name, &section.topics).await?,
+                is_registered: status.is_some(),
                 status: status
                     .cloned()
                     .unwrap_or_else(|| ConsumerStatus { consumer: name.into(), ..Default::default() }),

@@ -58,7 +58,7 @@ fn a_relay_waits_and_loses_nothing(server: Server) {
 
         let relay = site.folder.leading_relay();
         let line = relay.stderr.wait_for("cannot store in a consumer's queue");
-        assert!(line.contains(OUTDATED) && line.contains("`postbox migrate`"), "{line}");
+        assert!(line.contains(OUTDATED) && line.contains("`postbox setup`"), "{line}");
         assert_eq!((site.apply("billing"), relay.stdout.text()), (String::new(), String::new()), "{stream}");
 
         site.postbox("migrate");
@@ -110,7 +110,7 @@ fn commands_fail_with_the_upgrade_step(server: Server) {
             ["status", "consumers", "consumers add mail --yes", "events list --consumer billing", "pause billing"]
         {
             let exited = site.folder.run(&Vec::from_iter(command.split(' ')));
-            exited.failed_with(1, &[OUTDATED, "`postbox migrate`", "Upgrading from 0.7.0"]);
+            exited.failed_with(1, &[OUTDATED, "`postbox setup`", "Upgrading from 0.7.0"]);
         }
 
         let check = site.folder.run(&["check"]);
@@ -118,6 +118,20 @@ fn commands_fail_with_the_upgrade_step(server: Server) {
         assert!(!check.stdout.contains("no consumer has subscribed"), "{}", check.stdout);
         follow_hint(&site.folder, OUTDATED);
     }
+}
+
+/// The queue's migrations accept MySQL's inbox from version 3 on, whose expiry records no horizons.
+#[test]
+fn mysql_commands_fail_on_an_older_inbox() {
+    let site = DeploySite::new(Server::MySql);
+    site.call("subscribe('billing')").unwrap();
+    site.sql("DELETE FROM postbox.migration WHERE part = 'inbox' AND version = 4");
+
+    let status = || site.folder.run(&["status"]);
+    status().failed_with(1, &["the inbox has version 3", "`postbox setup`"]);
+
+    site.postbox("setup");
+    assert_eq!(status().code, Some(0));
 }
 
 fn only_a_declared_ten_attempts_stay(server: Server) {
@@ -130,12 +144,6 @@ fn only_a_declared_ten_attempts_stay(server: Server) {
     assert_eq!(attempts(&site), "billing:10 default:10 ten:10 three:3");
 
     site.postbox("migrate queue");
-    assert_eq!(attempts(&site), "billing:300 default:300 ten:10 three:3");
-
-    // A relay of release 0.6.0 can store its own default again.
-    site.sql("UPDATE postbox.queue_consumer SET attempts_max = 10 WHERE consumer = 'default'");
-    site.publish("placed");
-    site.postbox("relay --once");
     assert_eq!(attempts(&site), "billing:300 default:300 ten:10 three:3");
 }
 

@@ -361,10 +361,10 @@ pub(super) async fn with_broker_timeout<T>(call: impl Future<Output = Result<T, 
     timeout(BROKER_TIMEOUT, call).await.unwrap_or_else(timed_out)
 }
 
-/// `Skipped` is a dead event that does not block its aggregate. `SetAside` is stored as discarded, and so is not dead.
+/// `Skipped` is a dead event that does not block its aggregate. A `Discarded` one is not dead.
 fn dead_reason(event: &QueueEvent) -> Option<&str> {
     match &event.outcome {
         Outcome::Dead(reason) | Outcome::Undecodable(reason) | Outcome::Skipped(reason) => Some(reason),
-        Outcome::Apply | Outcome::Offer | Outcome::Keep | Outcome::Ignore | Outcome::SetAside(_) => None,
+        Outcome::Apply | Outcome::Offer | Outcome::Aside | Outcome::Ignore | Outcome::Discarded(_) => None,
     }
 }

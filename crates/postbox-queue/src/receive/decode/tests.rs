@@ -108,6 +108,7 @@ fn every_envelope_gives_the_same_event() {
                 past_id: None,
                 published_at: event.published_at,
                 is_repeat: false,
+                has_reused_id: false,
             };
             assert_eq!(event, expected, "{envelope}");
         }

@@ -130,19 +130,21 @@ impl Link {
         let row = &self.query(ACTION, self.oldest_event_sql()).await?[0];
 
         // The period may have been shorter before.
-        let period =
-            row.optional_int(0)?.map_or(retention::DEFAULT, |seconds| Duration::from_secs(seconds.unsigned_abs()));
+        let period = row
+            .optional_int("period_s")?
+            .map_or(retention::DEFAULT, |seconds| Duration::from_secs(seconds.unsigned_abs()));
         let period = period.min(retention::DEFAULT);
         let retained_from = now - period.as_micros() as i64;
-        let is_young = row.micros(1)?.is_some_and(|installed_at| installed_at >= retained_from);
+        let is_young = row.micros("installed_at")?.is_some_and(|installed_at| installed_at >= retained_from);
 
         let first_archived = archive.and_then(|archive| archive.first.as_ref());
         let first_archived = first_archived.map(|past| (past.event.id(), past.event.created_at()));
-        let first = first_archived.into_iter().chain(row.optional_int(2)?.zip(row.micros(3)?)).min();
+        let first =
+            first_archived.into_iter().chain(row.optional_int("oldest_id")?.zip(row.micros("oldest_at")?)).min();
 
         Ok(match first {
             _ if is_young => None,
-            None if !row.flag(4)? => None,
+            None if !row.flag("had_events")? => None,
             Some((1, _)) => None,
             Some((_, time)) if time < retained_from => Some(Gap { ends_at: time, age: None, missing_file: None }),
             _ => Some(Gap { ends_at: retained_from, age: Some(period), missing_file: None }),
@@ -165,7 +167,8 @@ impl Link {
         };
 
         format!(
-            "SELECT {period}, {installed_at}, o.id, {created_at}, {had_events}
+            "SELECT {period} AS period_s, {installed_at} AS installed_at, o.id AS oldest_id, {created_at} AS oldest_at,
+               {had_events} AS had_events
              FROM (SELECT min(applied_at) AS at FROM {schema}.migration WHERE part = 'outbox') installed
              LEFT JOIN (SELECT id, created_at FROM {schema}.outbox WHERE {oldest} LIMIT 1) o ON TRUE",
             installed_at = dialect.micros("installed.at"),

@@ -298,8 +298,7 @@ pub fn keeps_ids(consumer: &StoredConsumer) -> bool {
 /// Whether a declaration that was in force at `time` asked for this topic from one of the outbox's `streams`. Another stream
 /// than `main` counts too, because it may have been behind `main` when it stopped.
 fn was_declared(consumer: &StoredConsumer, streams: &HashSet<String>, topic: &str, time: i64) -> bool {
-    let was_current = |it: &&Declaration| (it.first_at..it.lapsed_at.unwrap_or(i64::MAX)).contains(&time);
-    let mut current = consumer.declarations.iter().filter(was_current);
+    let mut current = consumer.declarations.iter().filter(|declaration| declaration.first_at <= time);
     let had_file = current.clone().any(|declaration| declaration.kind.is_configured());
 
     current.any(|Declaration { kind, options, .. }| match &options.topics {

@@ -64,7 +64,7 @@ impl Link {
         let dialect = self.queue.dialect;
         let Leases { table, mark, shard, is_held } = self.leases();
         let read_leases = format!(
-            "SELECT {is_marked}, CASE WHEN {is_held} THEN owner END, epoch, {shard}
+            "SELECT {is_marked} AS is_marked, CASE WHEN {is_held} THEN owner END AS holder, epoch, {shard} AS shard
              FROM {table}
              WHERE stream = '{MAIN_STREAM}'
              {locking}",
@@ -77,13 +77,17 @@ impl Link {
             Dialect::MySql => owner,
         };
         Ok(Mark {
-            is_set: rows.iter().map(|row| row.flag(0)).collect::<Result<Vec<_>, SourceError>>()?.contains(&true),
-            holders: rows.iter().filter_map(|row| row.optional_string(1)).map(name).collect(),
+            is_set: rows
+                .iter()
+                .map(|row| row.flag("is_marked"))
+                .collect::<Result<Vec<_>, SourceError>>()?
+                .contains(&true),
+            holders: rows.iter().filter_map(|row| row.optional_string("holder")).map(name).collect(),
             shards: rows
                 .iter()
-                .map(|row| Ok((row.int(3)?, row.optional_string(1).map(name))))
+                .map(|row| Ok((row.int("shard")?, row.optional_string("holder").map(name))))
                 .collect::<Result<_, SourceError>>()?,
-            epochs: rows.iter().map(|row| row.int(2)).sum::<Result<_, _>>()?,
+            epochs: rows.iter().map(|row| row.int("epoch")).sum::<Result<_, _>>()?,
         })
     }
 
@@ -150,8 +154,8 @@ impl Link {
 
         format!(
             "SELECT id, event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version,
-               content_type, headers, destination, {created_at}, {payload},
-               CASE WHEN available_at > created_at THEN {available_at} END
+               content_type, headers, destination, {created_at} AS created_us, {payload} AS body,
+               CASE WHEN available_at > created_at THEN {available_at} END AS due_us
              FROM {schema}.outbox
              WHERE {condition}",
             created_at = queue.dialect.micros("created_at"),
@@ -162,7 +166,7 @@ impl Link {
 
     /// The row does not say whether its event is published.
     pub(super) fn past_event(&self, row: &Row) -> Result<PastEvent, SourceError> {
-        Ok(PastEvent { event: self.outbox_event(row)?, due_at: row.micros(12)?, is_published: false })
+        Ok(PastEvent { event: self.outbox_event(row)?, due_at: row.micros("due_us")?, is_published: false })
     }
 
     /// The due times of the delayed events that were written before `since`, and have become due since then. Also returns
@@ -219,22 +223,23 @@ impl Link {
     }
 
     fn outbox_event(&self, row: &Row) -> Result<Event, SourceError> {
-        let id = row.int(0)?;
-        let event_id: Uuid = row.text(1).parse().map_err(|_| refused(format!("outbox row {id} has no UUID")))?;
+        let id = row.int("id")?;
+        let event_id: Uuid =
+            row.text("event_id").parse().map_err(|_| refused(format!("outbox row {id} has no UUID")))?;
 
         Ok(Event::new(&EventParts {
             id,
             event_id: event_id.into_bytes(),
-            aggregate_type: &row.text(2),
-            aggregate_id: &row.text(3),
-            aggregate_seq: row.optional_int(4)?,
-            event_type: &row.text(5),
-            schema_version: row.int(6)? as i32,
-            content_type: &row.text(7),
-            headers: &row.text(8),
-            destination: row.optional_text(9).as_deref(),
-            created_at: row.micros(10)?.unwrap_or_default(),
-            payload: self.queue.payload(row, 11).as_deref(),
+            aggregate_type: &row.text("aggregate_type"),
+            aggregate_id: &row.text("aggregate_id"),
+            aggregate_seq: row.optional_int("aggregate_seq")?,
+            event_type: &row.text("event_type"),
+            schema_version: row.int("schema_version")? as i32,
+            content_type: &row.text("content_type"),
+            headers: &row.text("headers"),
+            destination: row.optional_text("destination").as_deref(),
+            created_at: row.micros("created_us")?.unwrap_or_default(),
+            payload: self.queue.payload(row, "body").as_deref(),
             ..EventParts::default()
         }))
     }

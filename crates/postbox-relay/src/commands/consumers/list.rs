@@ -50,7 +50,7 @@ pub(super) async fn run(service: &Service, as_json: bool) -> Result<(), Failure>
 }
 
 fn object(source: Option<&str>, consumer: &StoredConsumer, never_arrived: &[String]) -> Value {
-    let declarations = consumer.current().map(|declaration| {
+    let declarations = consumer.declarations.iter().map(|declaration| {
         json!({
             "kind": declaration.kind.name(),
             "is_live": declaration.is_live,
@@ -85,7 +85,7 @@ fn row(name: String, consumer: &StoredConsumer) -> Vec<String> {
     }
 
     let or_all = |names: Option<Vec<String>>| names.map_or("all".into(), |names| names.join(", "));
-    let declarers = BTreeSet::from_iter(consumer.current().map(|declaration| declaration.kind.name()));
+    let declarers = BTreeSet::from_iter(consumer.declarations.iter().map(|declaration| declaration.kind.name()));
     let declarers = Some(Vec::from_iter(declarers).join(", ")).filter(|names| !names.is_empty());
 
     vec![
@@ -102,7 +102,7 @@ fn row(name: String, consumer: &StoredConsumer) -> Vec<String> {
 /// The attempts of the running workers, each value once. A worker that sets none has the stored value.
 fn attempts(consumer: &StoredConsumer) -> String {
     let stored = &consumer.policy["attempts_max"];
-    let workers = consumer.current().filter(|it| it.kind == DeclarerKind::Worker && it.is_live);
+    let workers = consumer.declarations.iter().filter(|it| it.kind == DeclarerKind::Worker && it.is_live);
     let values = workers.map(|worker| worker.options.policy.get("attempts_max").unwrap_or(stored).to_string());
 
     BTreeSet::from_iter(values).into_iter().reduce(|all, next| format!("{all}, {next}")).unwrap_or(stored.to_string())

@@ -60,13 +60,12 @@ fn row(consumer: &Consumer<'_>) -> Vec<String> {
         status.backlog.map_or("-".into(), |backlog| backlog.to_string()),
         status.received.to_string(),
         status.duplicates.to_string(),
-        status.work.as_ref().map_or("-".into(), |work| work.ignored.to_string()),
+        consumer.work().map_or("-".into(), |work| work.ignored.to_string()),
     ]
 }
 
 fn worker_rows(consumer: &Consumer<'_>) -> Vec<Vec<String>> {
-    // The first version of the queue's schema has no heartbeats, and so no `work`.
-    let Some(work) = &consumer.status.work else { return Vec::new() };
+    let work = &consumer.status.work;
     let row = |worker: &WorkerStatus| {
         // `work.running` is sorted with the longest-running handler first.
         let running = Vec::from_iter(work.running.iter().filter(|handler| handler.is_on(worker)));
