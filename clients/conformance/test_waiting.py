@@ -43,7 +43,7 @@ def test_events_of_an_unknown_version_rest_and_hold_up_no_others(queue):
         queue.add(str(number), schema_version=2)
 
     worker = queue.worker()
-    resting = "SELECT count(*) FROM postbox.queue_lane WHERE due_at > '5000-01-01'"
+    resting = "SELECT count(*) FROM postbox.queue_lane WHERE state = 'resting'"
     until("all of them rest", lambda: queue.db.column(resting) == [30])
     worker.logs("has a handler for version 2 of the type script")
 

@@ -31,7 +31,23 @@ impl Fault {
 
 /// In the order in which to fix them. `schema` is quoted, and `version` is the queue's.
 pub fn all(dialect: Dialect, schema: &str, version: i32) -> [Fault; 3] {
-    [lost_receiver(schema), lost_leases(dialect, schema), lost_lanes(dialect, schema, version)]
+    let mut faults = [lost_receiver(schema), lost_leases(dialect, schema), lost_lanes(dialect, schema, version)];
+
+    // A damaged queue is repaired before its migration, which then gives the lanes their states.
+    let has_states = version >= if dialect == Dialect::Postgres { 11 } else { 9 };
+    for fault in faults.iter_mut().filter(|_| has_states) {
+        fault.fix_sql.push(restate_lanes_sql(schema));
+    }
+    faults
+}
+
+/// Corrects the states of the lanes whose `due_at` a fix has changed.
+fn restate_lanes_sql(schema: &str) -> String {
+    format!(
+        "UPDATE {schema}.queue_lane
+         SET state = CASE WHEN due_at IS NULL THEN 'leased' ELSE 'scheduled' END, missing_type = NULL, missing_version = NULL
+         WHERE CASE WHEN due_at IS NULL THEN state <> 'leased' ELSE due_at < '9999-12-31' AND state <> 'scheduled' END"
+    )
 }
 
 /// Selects the consumer and the problem of each fault that is present.

@@ -1,5 +1,5 @@
 //! The SQL migrations. `postbox migrate` applies or prints them, and an application can run them with its own migration
-//! tool. A released migration's file never changes. The queue's routines are in the last migration that changes them, so
+//! tool. A released migration keeps its checksum and its result. Each routine is in the last migration that changes it, so
 //! always run a part's migrations up to the last one.
 
 // Only for the sibling crates, and outside the compatibility promise.
@@ -21,7 +21,7 @@ pub struct Part {
 pub struct Migration {
     /// The version within the part: 1, 2, 3, ... without gaps.
     pub version: i32,
-    /// The migration's file, which never changes. SQLite runs it as it is. For the other databases, use
+    /// The migration's file. SQLite runs it as it is. For the other databases, use
     /// [`Migration::sql`] or [`Migration::mysql`], which add the schema's name and the queue's routines.
     pub template: &'static str,
 }
@@ -36,6 +36,13 @@ impl Migration {
     pub fn compatible_from(&self) -> i32 {
         let declared = self.template.strip_prefix("-- compatible-from: ");
         declared.and_then(|rest| rest.lines().next()?.parse().ok()).unwrap_or(self.version)
+    }
+
+    /// The checksum that databases have stored, if the file has since lost routines to later migrations. The file then states
+    /// it in a line `-- checksum: ..`. Only for the sibling crates.
+    #[doc(hidden)]
+    pub fn released_checksum(&self) -> Option<&'static str> {
+        self.template.lines().take(2).find_map(|line| line.strip_prefix("-- checksum: "))
     }
 
     /// The complete SQL, with `{schema}` as a placeholder for the quoted schema name. Only for the sibling crates.
@@ -93,7 +100,8 @@ pub const POSTGRES: &[Part] = &[
 
 /// The parts for SQLite 3.38 and later. To use another table prefix, replace every occurrence of `"postbox_`.
 pub const SQLITE: &[Part] = &[
-    part!("outbox", 1 => "sqlite/outbox/0001.sql", 2 => "sqlite/outbox/0002.sql", 3 => "sqlite/outbox/0003.sql"),
+    part!("outbox", 1 => "sqlite/outbox/0001.sql", 2 => "sqlite/outbox/0002.sql", 3 => "sqlite/outbox/0003.sql",
+        4 => "sqlite/outbox/0004.sql"),
     part!("inbox", 1 => "sqlite/inbox/0001.sql"),
     part!("requests", 1 => "sqlite/requests/0001.sql"),
     part!("audit", 1 => "sqlite/audit/0001.sql"),

@@ -27,9 +27,7 @@ spec:
       # The next run is the retry.
       backoffLimit: 0
       template:
-        {{- /* Release 0.3.0 lacks the option. */}}
-        {{- $option := ternary "" "--ignore-old-dead" (hasPrefix "0.3." (.Values.image.tag | default "")) }}
-        {{- include "postbox.pod" (set $pod "args" (compact (list "relay" "--once" $option))) | nindent 8 }}
+        {{- include "postbox.pod" (set $pod "args" (list "relay" "--once" "--ignore-old-dead")) | nindent 8 }}
 {{- else }}
 {{- $_ := set $pod "args" (list (ternary "relay" "receive" (eq $component "relay"))) }}
 {{- /* Liveness must not use /readyz: a restart does not fix an unavailable database or broker. */}}

@@ -1,4 +1,5 @@
 -- Dialect: MySQL and MariaDB
+-- checksum: 4c1534d277f25f2b
 -- The consumer's side on MySQL 8.0 and MariaDB 10.6 and later, for their command line client: each event has its effect once.
 -- A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does. Call them by SELECT:
 -- DO keeps their errors to itself. `postbox` stands for the quoted name of a database of their own, beside the service's.
@@ -85,12 +86,6 @@ BEGIN
   RETURN TRUE;
 END;;
 
--- Lets go what is older than the retention, a piece at a time.
-CREATE PROCEDURE `postbox`.inbox_expire() MODIFIES SQL DATA
-REPEAT
-  DELETE FROM `postbox`.inbox WHERE accepted_at < utc_timestamp() - INTERVAL `postbox`.inbox_retention() DAY LIMIT 1000;
-UNTIL row_count() < 1000 END REPEAT;;
-
 DELIMITER ;
 
 -- Events that had their effect. Ids of UUID version 7 grow with time, so old rows leave whole pages free. Names are compared byte by byte.
@@ -115,7 +110,7 @@ CREATE TABLE `postbox`.inbox_position (
 ) ENGINE = InnoDB;
 
 -- For servers whose event_scheduler is ON, as MySQL's is; where it is not, CALL it once a day, outside a transaction.
-CREATE EVENT `postbox`.inbox_expire ON SCHEDULE EVERY 1 HOUR DO CALL `postbox`.inbox_expire();
+CREATE EVENT `postbox`.inbox_expire ON SCHEDULE EVERY 1 HOUR STARTS now() + INTERVAL 1 HOUR DO CALL `postbox`.inbox_expire();
 
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
@@ -211,7 +206,6 @@ DELIMITER ;;
 
 -- Deletes the event ids that are older than the retention, in small batches. Each statement commits by itself, so the
 -- horizons move first, and only the ids behind them are deleted.
-DROP PROCEDURE IF EXISTS `postbox`.inbox_expire;;
 CREATE PROCEDURE `postbox`.inbox_expire()
 MODIFIES SQL DATA
 BEGIN

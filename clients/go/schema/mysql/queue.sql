@@ -1,4 +1,5 @@
 -- Dialect: MySQL and MariaDB
+-- checksum: 4c1534d277f25f2b
 -- The consumer's side on MySQL 8.0 and MariaDB 10.6 and later, for their command line client: each event has its effect once.
 -- A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does. Call them by SELECT:
 -- DO keeps their errors to itself. `postbox` stands for the quoted name of a database of their own, beside the service's.
@@ -85,12 +86,6 @@ BEGIN
   RETURN TRUE;
 END;;
 
--- Lets go what is older than the retention, a piece at a time.
-CREATE PROCEDURE `postbox`.inbox_expire() MODIFIES SQL DATA
-REPEAT
-  DELETE FROM `postbox`.inbox WHERE accepted_at < utc_timestamp() - INTERVAL `postbox`.inbox_retention() DAY LIMIT 1000;
-UNTIL row_count() < 1000 END REPEAT;;
-
 DELIMITER ;
 
 -- Events that had their effect. Ids of UUID version 7 grow with time, so old rows leave whole pages free. Names are compared byte by byte.
@@ -115,7 +110,7 @@ CREATE TABLE `postbox`.inbox_position (
 ) ENGINE = InnoDB;
 
 -- For servers whose event_scheduler is ON, as MySQL's is; where it is not, CALL it once a day, outside a transaction.
-CREATE EVENT `postbox`.inbox_expire ON SCHEDULE EVERY 1 HOUR DO CALL `postbox`.inbox_expire();
+CREATE EVENT `postbox`.inbox_expire ON SCHEDULE EVERY 1 HOUR STARTS now() + INTERVAL 1 HOUR DO CALL `postbox`.inbox_expire();
 
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
@@ -211,7 +206,6 @@ DELIMITER ;;
 
 -- Deletes the event ids that are older than the retention, in small batches. Each statement commits by itself, so the
 -- horizons move first, and only the ids behind them are deleted.
-DROP PROCEDURE IF EXISTS `postbox`.inbox_expire;;
 CREATE PROCEDURE `postbox`.inbox_expire()
 MODIFIES SQL DATA
 BEGIN
@@ -253,175 +247,113 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('inbox', 4, '1800c33eb3dd43a6', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
--- The receive queue on MySQL 8.0, MariaDB 10.6 and later, for their command line client. It needs the inbox. `postbox` stands for the
--- quoted name of postbox's database. The protocol is that of the PostgreSQL queue:
---
---   worker:  CALL take(consumer, max)                          outside a transaction; returns events and their lease
---            BEGIN; SELECT complete(lease); handler; COMMIT    at any isolation level
---            SELECT fail(lease, error) or defer(lease, ..)     after a rollback
---
--- Whatever changes a consumer's events or lanes first locks its row in queue_receiver, so these short transactions cannot deadlock.
--- A handler's transaction locks only its lease. Times are in UTC.
+-- checksum: ce69b7da3d11856d
+-- The receive queue. It needs the inbox. schema/current explains each table in its present form.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 CREATE DATABASE IF NOT EXISTS `postbox`;
 
 DELIMITER ;;
 
-CREATE FUNCTION `postbox`.queue_uuid(id binary(16)) RETURNS char(36) CHARACTER SET utf8mb4 DETERMINISTIC NO SQL
+CREATE FUNCTION `postbox`.queue_uuid(id binary(16))
+RETURNS char(36) CHARACTER SET utf8mb4
+DETERMINISTIC NO SQL
 RETURN insert(insert(insert(insert(lower(hex(id)), 9, 0, '-'), 14, 0, '-'), 19, 0, '-'), 24, 0, '-');;
 
--- Points a lane to its first remaining event, or removes it.
-CREATE PROCEDURE `postbox`.queue_advance(name varbinary(255), this binary(16)) MODIFIES SQL DATA
-BEGIN
-  DECLARE start, first_id bigint;
-  DECLARE first_due datetime(6);
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-  SELECT l.head INTO start FROM `postbox`.queue_lane l WHERE l.consumer = name AND l.lane = this;
-  SELECT e.id, IF(e.state = 'dead', '9999-12-31', greatest(coalesce(e.retry_at, utc_timestamp(6)), utc_timestamp(6)))
-  INTO first_id, first_due FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-  WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead') ORDER BY e.id LIMIT 1;
-  IF first_id IS NULL THEN
-    DELETE FROM `postbox`.queue_lane WHERE consumer = name AND lane = this;
-  ELSE
-    UPDATE `postbox`.queue_lane SET head = first_id, due_at = first_due, lease = NULL, last = NULL WHERE consumer = name AND lane = this;
-  END IF;
-END;;
-
--- Moves an event from outside its lane to the lane's end.
-CREATE PROCEDURE `postbox`.queue_append(name varbinary(255), this binary(16), old_id bigint, new_state varbinary(9)) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_append(name varbinary(255), this binary(16), old_id bigint, new_state varbinary(9))
+MODIFIES SQL DATA
 BEGIN
   DECLARE new_id bigint;
-  UPDATE `postbox`.queue_receiver SET last_id = last_id + 1 WHERE consumer = name;
-  SELECT r.last_id INTO new_id FROM `postbox`.queue_receiver r WHERE r.consumer = name;
-  UPDATE `postbox`.queue SET id = new_id, state = new_state, attempts = 0, retry_at = NULL WHERE consumer = name AND lane = this AND id = old_id;
-  INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at) VALUES (name, this, new_id, utc_timestamp(6))
+
+  UPDATE `postbox`.queue_receiver
+  SET last_id = last_id + 1
+  WHERE consumer = name;
+
+  SELECT r.last_id INTO new_id
+  FROM `postbox`.queue_receiver r
+  WHERE r.consumer = name;
+
+  UPDATE `postbox`.queue
+  SET id = new_id, state = new_state, attempts = 0, retry_at = NULL
+  WHERE consumer = name AND lane = this AND id = old_id;
+
+  INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
+  VALUES (name, this, new_id, utc_timestamp(6))
   ON DUPLICATE KEY UPDATE head = head;
 END;;
 
--- Moves a lane's early events into it, for as long as their numbers are consecutive. Up to the number `through`, gaps are given up.
-CREATE PROCEDURE `postbox`.queue_promote(name varbinary(255), this binary(16), through bigint, OUT moved int) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_promote(
+  name      varbinary(255),
+  this      binary(16),
+  through   bigint,  -- missing numbers up to this one are given up; 0 gives up none
+  OUT moved int
+)
+MODIFIES SQL DATA
 BEGIN
   DECLARE reached, early_id, early_seq bigint;
   DECLARE blocks, is_dead boolean;
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET early_id = NULL;
+
   SET moved = 0;
-  SELECT c.dead_blocks INTO blocks FROM `postbox`.queue_consumer c WHERE c.consumer = name;
-  SELECT p.seq INTO reached FROM `postbox`.queue_position p WHERE p.consumer = name AND p.lane = this;
+
+  SELECT c.dead_blocks INTO blocks
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  SELECT p.seq INTO reached
+  FROM `postbox`.queue_position p
+  WHERE p.consumer = name AND p.lane = this;
+
   SET reached = coalesce(reached, 0);
+
   promoting: LOOP
-    SELECT e.id, e.aggregate_seq, e.error IS NOT NULL INTO early_id, early_seq, is_dead FROM `postbox`.queue e FORCE INDEX (queue_state)
-    WHERE e.consumer = name AND e.state = 'early' AND e.lane = this ORDER BY e.aggregate_seq, e.id LIMIT 1;
+    SELECT e.id, e.aggregate_seq, e.error IS NOT NULL INTO early_id, early_seq, is_dead
+    FROM `postbox`.queue e FORCE INDEX (queue_state)
+    WHERE e.consumer = name AND e.state = 'early' AND e.lane = this
+    ORDER BY e.aggregate_seq, e.id
+    LIMIT 1;
+
     IF early_id IS NULL OR early_seq > through AND early_seq - 1 > reached THEN
       LEAVE promoting;
     ELSEIF early_seq <= reached THEN
-      UPDATE `postbox`.queue SET state = 'skipped', error = 'the aggregate has already passed this aggregate_seq'
+      UPDATE `postbox`.queue
+      SET state = 'skipped', error = 'the aggregate has already passed this aggregate_seq'
       WHERE consumer = name AND lane = this AND id = early_id;
     ELSE
-      CALL `postbox`.queue_append(name, this, early_id, CASE WHEN NOT is_dead THEN 'new' WHEN blocks THEN 'dead' ELSE 'skipped' END);
-      SET reached = early_seq, moved = moved + 1;
+      CALL `postbox`.queue_append(name, this, early_id, CASE
+        WHEN NOT is_dead THEN 'new'
+        WHEN blocks THEN 'dead'
+        ELSE 'skipped'
+      END);
+
+      SET reached = early_seq,
+        moved = moved + 1;
     END IF;
   END LOOP;
+
   IF moved > 0 THEN
-    INSERT INTO `postbox`.queue_position (consumer, lane, seq) VALUES (name, this, reached) ON DUPLICATE KEY UPDATE seq = reached;
+    INSERT INTO `postbox`.queue_position (consumer, lane, seq)
+    VALUES (name, this, reached)
+    ON DUPLICATE KEY UPDATE seq = reached;
   END IF;
 END;;
 
--- Records the outcome of the leases that have ended, and releases their lanes.
-CREATE PROCEDURE `postbox`.queue_settle(name varbinary(255)) MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, this binary(16);
-  DECLARE outcome varbinary(8);
-  DECLARE overdue, blocks boolean;
-  DECLARE ended, due datetime(6);
-  DECLARE reason text CHARACTER SET utf8mb4;
-  DECLARE size, first_id, last_id, tries, backoff, backoff_max, grace bigint;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, least(c.lease_ms, 1000), c.dead_blocks
-  INTO tries, backoff, backoff_max, grace, blocks FROM `postbox`.queue_consumer c WHERE c.consumer = name;
-  leases: LOOP
-    SET lease_id = NULL;
-    SELECT s.id, s.state, s.is_overdue, s.events, s.ended_at, s.retry_at, s.error INTO lease_id, outcome, overdue, size, ended, due, reason
-    FROM `postbox`.queue_lease s WHERE s.consumer = name AND (s.state <> 'open' OR s.expires_at <= utc_timestamp(6))
-    LIMIT 1 FOR UPDATE SKIP LOCKED;
-    IF lease_id IS NULL THEN
-      LEAVE leases;
-    ELSEIF outcome = 'open' AND NOT overdue THEN
-      -- A slow handler may have rolled back just now. It gets a moment to call fail() or defer().
-      UPDATE `postbox`.queue_lease SET is_overdue = TRUE, expires_at = utc_timestamp(6) + INTERVAL grace * 1000 MICROSECOND WHERE id = lease_id;
-      ITERATE leases;
-    END IF;
-    lanes: LOOP
-      SELECT l.lane, l.head, l.last INTO this, first_id, last_id FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-      WHERE l.lease = lease_id LIMIT 1;
-      IF this IS NULL THEN
-        LEAVE lanes;
-      ELSEIF outcome = 'done' THEN
-        INSERT INTO `postbox`.queue_applied (consumer, applied_at, event_id)
-        SELECT name, ended, e.event_id FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-        WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
-        DELETE FROM `postbox`.queue                                -- concat() keeps the planner off the index of states
-        WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
-      ELSEIF outcome = 'deferred' THEN
-        UPDATE `postbox`.queue SET retry_at = due, error = coalesce(reason, 'the handler deferred the event')
-        WHERE consumer = name AND lane = this AND id = first_id;
-      ELSEIF size > 1 THEN                                        -- the culprit is unknown: no attempt is used
-        UPDATE `postbox`.queue FORCE INDEX (PRIMARY) SET state = 'suspect'
-        WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state = 'new';
-      ELSE
-        UPDATE `postbox`.queue SET
-          error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
-          retry_at = utc_timestamp(6) + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
-          state = CASE WHEN attempts + 1 < tries THEN 'suspect' WHEN blocks THEN 'dead' ELSE 'skipped' END,
-          attempts = attempts + 1
-        WHERE consumer = name AND lane = this AND id = first_id;
-      END IF;
-      CALL `postbox`.queue_advance(name, this);
-    END LOOP;
-    DELETE FROM `postbox`.queue_lease WHERE id = lease_id;
-  END LOOP;
-END;;
-
--- Deletes some old times of application, and some discarded events that are older than the inbox's retention.
-CREATE PROCEDURE `postbox`.queue_expire(name varbinary(255)) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_expire(name varbinary(255))
+MODIFIES SQL DATA
 BEGIN
   DECLARE oldest datetime(6) DEFAULT utc_timestamp(6) - INTERVAL `postbox`.inbox_retention() DAY;
-  DELETE FROM `postbox`.queue_applied WHERE consumer = name AND applied_at < utc_timestamp(6) - INTERVAL 1 DAY ORDER BY applied_at LIMIT 2000;
-  DELETE FROM `postbox`.queue WHERE consumer = name AND state = 'discarded' AND received_at < oldest LIMIT 1000;
+
+  DELETE FROM `postbox`.queue_applied
+  WHERE consumer = name AND applied_at < utc_timestamp(6) - INTERVAL 1 DAY
+  ORDER BY applied_at
+  LIMIT 2000;
+
+  DELETE FROM `postbox`.queue
+  WHERE consumer = name AND state = 'discarded' AND received_at < oldest
+  LIMIT 1000;
 END;;
 
--- Adds the next events of a lane to a lease. `room` is the number of events that still fit, and becomes 0 when the batch must end.
--- `picked` collects their keys as JSON, because a join on a range of ids would read the whole lane.
-CREATE PROCEDURE `postbox`.queue_lease_run(name varbinary(255), this binary(16), start bigint, lease_id binary(16), INOUT room int,
-  INOUT size int, INOUT bytes bigint, INOUT picked longtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
-BEGIN
-  DECLARE event_id, event_bytes, first_id, last_id bigint;
-  DECLARE event_state varbinary(9);
-  DECLARE run CURSOR FOR
-    SELECT e.id, e.state, coalesce(length(e.payload), 0) FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead') ORDER BY e.id LIMIT room;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET event_state = NULL;
-  OPEN run;
-  events: WHILE room > 0 DO
-    FETCH run INTO event_id, event_state, event_bytes;
-    IF event_state IS NULL OR event_state = 'dead' THEN
-      LEAVE events;
-    ELSEIF size > 0 AND (event_state = 'suspect' OR bytes + event_bytes > 16777216) THEN
-      SET room = 0;
-    ELSE
-      SET first_id = coalesce(first_id, event_id), last_id = event_id, size = size + 1, bytes = bytes + event_bytes,
-        room = IF(event_state = 'suspect', 0, room - 1), picked = concat(picked, ',["', hex(this), '",', event_id, ']');
-    END IF;
-  END WHILE;
-  CLOSE run;
-  IF first_id IS NOT NULL THEN
-    UPDATE `postbox`.queue_lane SET head = first_id, last = last_id, lease = lease_id, due_at = NULL WHERE consumer = name AND lane = this;
-  ELSEIF room > 0 THEN                                            -- its first event arrived dead
-    CALL `postbox`.queue_advance(name, this);
-  END IF;
-END;;
-
--- Leases up to `max` events, from the lanes that have been due for longest. Apply them in the order returned, in one transaction.
-CREATE PROCEDURE `postbox`.take(consumer varchar(256) CHARACTER SET utf8mb4, max int) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.take(consumer varchar(256) CHARACTER SET utf8mb4, max int)
+MODIFIES SQL DATA
 BEGIN
   DECLARE name varbinary(1024) DEFAULT consumer;
   DECLARE lease_id binary(16) DEFAULT unhex(replace(uuid(), '-', ''));
@@ -432,116 +364,143 @@ BEGIN
   DECLARE this binary(16);
   DECLARE start, patience bigint;
   DECLARE paused boolean;
-  DECLARE EXIT HANDLER FOR 1568                                   -- START TRANSACTION would commit the caller's work
-    SIGNAL SQLSTATE 'PB010' SET MYSQL_ERRNO = 30010, MESSAGE_TEXT = 'take() needs a transaction of its own; hint: commit or roll back first';
+
+  -- SET TRANSACTION raises this error inside a transaction, where START TRANSACTION would commit the caller's work.
+  DECLARE EXIT HANDLER FOR 1568
+    SIGNAL SQLSTATE 'PB010' SET MYSQL_ERRNO = 30010,
+      MESSAGE_TEXT = 'take() needs a transaction of its own; hint: commit or roll back first';
+
   IF coalesce(max NOT BETWEEN 1 AND 10000, TRUE) THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = 'max must be 1 to 10000';
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'max must be 1 to 10000';
   END IF;
+
   SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   START TRANSACTION;
   BEGIN
     DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
     DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
-    SELECT r.last_id INTO start FROM `postbox`.queue_receiver r WHERE r.consumer = name FOR UPDATE;
-    SELECT c.lease_ms, c.is_paused INTO patience, paused FROM `postbox`.queue_consumer c WHERE c.consumer = name;
+
+    -- Take the consumer's lock. The value only shows that the row exists.
+    SELECT r.last_id INTO start
+    FROM `postbox`.queue_receiver r
+    WHERE r.consumer = name
+    FOR UPDATE;
+
+    SELECT c.lease_ms, c.is_paused INTO patience, paused
+    FROM `postbox`.queue_consumer c
+    WHERE c.consumer = name;
+
     IF start IS NULL OR patience IS NULL THEN
-      SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011, MESSAGE_TEXT = 'there is no such consumer; hint: use the name of a table [receive.NAME], and run `postbox migrate`';
+      SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
+        MESSAGE_TEXT =
+          'there is no such consumer; hint: use the name of a table [receive.NAME], and run `postbox migrate`';
     END IF;
+
     CALL `postbox`.queue_settle(name);
+
     lanes: WHILE room > 0 AND NOT paused DO
-      SELECT l.lane, l.head INTO this, start FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      WHERE l.consumer = name AND l.due_at <= utc_timestamp(6) ORDER BY l.due_at LIMIT 1;
+      SELECT l.lane, l.head INTO this, start
+      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+      WHERE l.consumer = name AND l.due_at <= utc_timestamp(6)
+      ORDER BY l.due_at
+      LIMIT 1;
+
       IF this IS NULL THEN
         LEAVE lanes;
       END IF;
+
       CALL `postbox`.queue_lease_run(name, this, start, lease_id, room, size, bytes, picked);
     END WHILE;
+
+    -- Retention runs about once per 500 events or calls, and so needs no scheduler.
     IF rand() * 500 < size + 1 THEN
       CALL `postbox`.queue_expire(name);
     END IF;
+
     IF size > 0 THEN
       INSERT INTO `postbox`.queue_lease (id, consumer, events, expires_at)
       VALUES (lease_id, name, size, utc_timestamp(6) + INTERVAL patience * 1000 MICROSECOND);
     END IF;
+
     COMMIT;
-    -- A slow client must not hold the lock, and a session without autocommit must not be left in a transaction.
+
+    -- The reply has its own transaction: a slow client must not hold the lock, and a session without autocommit must
+    -- not be left in a transaction.
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     START TRANSACTION;
-    SELECT `postbox`.queue_uuid(lease_id) AS lease, `postbox`.queue_uuid(e.event_id) AS event_id, e.event_type, e.aggregate_type,
-      e.aggregate_id, e.aggregate_seq, e.schema_version, e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at
-    FROM JSON_TABLE(concat('[', substr(picked, 2), ']'), '$[*]'
-      COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')) p
-    STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = name AND e.lane = unhex(p.lane) AND e.id = p.id ORDER BY p.n;
+
+    SELECT `postbox`.queue_uuid(lease_id) AS lease,
+      `postbox`.queue_uuid(e.event_id) AS event_id,
+      e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
+      e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at
+    FROM JSON_TABLE(
+      concat('[', substr(picked, 2), ']'),
+      '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')
+    ) p
+    STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = name AND e.lane = unhex(p.lane) AND e.id = p.id
+    ORDER BY p.n;
+
     COMMIT;
   END;
 END;;
 
--- Call this first in the handler's transaction, and roll back if it raises an error. The lease's events count as applied if that
--- transaction commits, and its row lock keeps the lease for as long as the handler runs.
-CREATE FUNCTION `postbox`.complete(lease varchar(37) CHARACTER SET utf8mb4) RETURNS boolean NOT DETERMINISTIC READS SQL DATA
+CREATE FUNCTION `postbox`.complete(lease varchar(37) CHARACTER SET utf8mb4)
+RETURNS boolean
+NOT DETERMINISTIC READS SQL DATA
 BEGIN
   DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  UPDATE `postbox`.queue_lease SET state = 'done', ended_at = utc_timestamp(6) WHERE id = lease_id AND state = 'open';
+
+  UPDATE `postbox`.queue_lease
+  SET state = 'done', ended_at = utc_timestamp(6)
+  WHERE id = lease_id AND state = 'open';
+
   IF row_count() <> 1 THEN
-    SIGNAL SQLSTATE 'PB009' SET MYSQL_ERRNO = 30009, MESSAGE_TEXT = 'the lease has ended; hint: roll back, and call complete() once for each lease, first in the transaction';
+    SIGNAL SQLSTATE 'PB009' SET MYSQL_ERRNO = 30009,
+      MESSAGE_TEXT =
+        'the lease has ended; hint: roll back, and call complete() once for each lease, first in the transaction';
   END IF;
+
   RETURN TRUE;
 END;;
 
--- Call this after the rollback. False: the lease had already ended, perhaps because a commit that seemed to fail succeeded.
-CREATE FUNCTION `postbox`.fail(lease varchar(37) CHARACTER SET utf8mb4, error longtext CHARACTER SET utf8mb4) RETURNS boolean
+CREATE FUNCTION `postbox`.fail(lease varchar(37) CHARACTER SET utf8mb4, error longtext CHARACTER SET utf8mb4)
+RETURNS boolean
 NOT DETERMINISTIC READS SQL DATA
 BEGIN
   DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  UPDATE `postbox`.queue_lease s SET s.state = 'failed', s.error = left(coalesce(error, 'the handler failed'), 4000)
-  WHERE s.id = lease_id AND s.state = 'open';
-  RETURN row_count() = 1;
-END;;
 
--- Like fail(), but uses no attempt. The events are due again after `seconds`.
-CREATE FUNCTION `postbox`.defer(lease varchar(37) CHARACTER SET utf8mb4, seconds double, reason longtext CHARACTER SET utf8mb4) RETURNS boolean
-NOT DETERMINISTIC READS SQL DATA
-BEGIN
-  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  IF coalesce(seconds NOT BETWEEN 0 AND 2592000, TRUE) THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = 'seconds must be 0 to 2592000 (30 days)';
-  END IF;
   UPDATE `postbox`.queue_lease s
-  SET s.state = 'deferred', s.retry_at = utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND, s.error = left(reason, 4000)
+  SET s.state = 'failed', s.error = left(coalesce(error, 'the handler failed'), 4000)
   WHERE s.id = lease_id AND s.state = 'open';
+
   RETURN row_count() = 1;
 END;;
 
--- Retries or discards one event, and selects the number of events that changed. An event in a leased lane stays as it is. A retry
--- of an early event gives up the numbers before it. It needs a transaction at READ COMMITTED.
-CREATE PROCEDURE `postbox`.queue_resolve(name varbinary(255), this binary(16), event bigint, verb varbinary(7)) MODIFIES SQL DATA
+CREATE FUNCTION `postbox`.defer(
+  lease   varchar(37) CHARACTER SET utf8mb4,
+  seconds double,
+  reason  longtext CHARACTER SET utf8mb4
+)
+RETURNS boolean
+NOT DETERMINISTIC READS SQL DATA
 BEGIN
-  DECLARE event_state varbinary(9);
-  DECLARE seq bigint;
-  DECLARE raw, in_lane, leased boolean DEFAULT FALSE;
-  DECLARE changed int DEFAULT 1;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-  SELECT r.last_id INTO seq FROM `postbox`.queue_receiver r WHERE r.consumer = name FOR UPDATE;
-  SELECT l.lease IS NOT NULL INTO leased FROM `postbox`.queue_lane l WHERE l.consumer = name AND l.lane = this;
-  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') INTO event_state, raw, seq, in_lane
-  FROM `postbox`.queue e WHERE e.consumer = name AND e.lane = this AND e.id = event;
-  IF event_state IS NULL OR in_lane AND leased THEN
-    SET changed = 0;
-  ELSEIF verb = 'discard' THEN
-    UPDATE `postbox`.queue SET state = 'discarded' WHERE consumer = name AND lane = this AND id = event;
-  ELSEIF in_lane OR raw THEN
-    UPDATE `postbox`.queue SET state = IF(is_raw, 'reread', 'suspect'), attempts = 0, retry_at = NULL
-    WHERE consumer = name AND lane = this AND id = event;
-  ELSEIF event_state = 'early' THEN
-    CALL `postbox`.queue_promote(name, this, seq, changed);
-  ELSE
-    CALL `postbox`.queue_append(name, this, event, 'suspect');
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+
+  IF coalesce(seconds NOT BETWEEN 0 AND 2592000, TRUE) THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'seconds must be 0 to 2592000 (30 days)';
   END IF;
-  IF in_lane AND NOT leased THEN
-    CALL `postbox`.queue_advance(name, this);
-  END IF;
-  SELECT changed;
+
+  UPDATE `postbox`.queue_lease s
+  SET s.state = 'deferred',
+    s.retry_at = utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND,
+    s.error = left(reason, 4000)
+  WHERE s.id = lease_id AND s.state = 'open';
+
+  RETURN row_count() = 1;
 END;;
+
 
 DELIMITER ;
 
@@ -675,15 +634,8 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 1, 'ce69b7da3d11856d', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
--- The protocol of the libraries' workers. The PostgreSQL migration with this name explains the routines and the outcomes.
---
---   dispatcher:  CALL dispatch(..)                                          at least once a second
---   handler:     BEGIN; CALL begin_lease(lease); handler; CALL finish_lease(lease); COMMIT
---                CALL end_lease(lease, outcome, ..)                         after a rollback
---   shutdown:    CALL leave_queue(..)
---
--- MySQL cannot replace a routine atomically, so queue_settle() stays as it is. A lease that it would misread stays open and never
--- expires, until queue_sweep() closes it.
+-- checksum: 55bc411ae84245ff
+-- The heartbeats and the leases of the libraries' workers.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- The server cannot refuse a handler's commit. A library does that where it sees the call.
@@ -725,22 +677,26 @@ CREATE TABLE `postbox`.queue_counter (
 
 DELIMITER ;;
 
-CREATE PROCEDURE `postbox`.queue_count(name varbinary(255), more_failures bigint, more_ignored bigint) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_count(name varbinary(255), more_failures bigint, more_ignored bigint)
+MODIFIES SQL DATA
 INSERT INTO `postbox`.queue_counter (consumer, failures, ignored)
 VALUES (name, more_failures, more_ignored)
 ON DUPLICATE KEY UPDATE failures = failures + more_failures, ignored = ignored + more_ignored;;
 
-CREATE PROCEDURE `postbox`.queue_begin() MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_begin()
+MODIFIES SQL DATA
 BEGIN
-  DECLARE EXIT HANDLER FOR 1568                                   -- START TRANSACTION would commit the caller's work
+  -- SET TRANSACTION raises this error inside a transaction, where START TRANSACTION would commit the caller's work.
+  DECLARE EXIT HANDLER FOR 1568
     SIGNAL SQLSTATE 'PB010' SET MYSQL_ERRNO = 30010,
       MESSAGE_TEXT = 'this procedure needs a transaction of its own; hint: commit or roll back first';
+
   SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   START TRANSACTION;
 END;;
 
--- Takes the lock that guards a consumer's events and lanes.
-CREATE PROCEDURE `postbox`.queue_lock(name varbinary(1024)) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_lock(name varbinary(1024))
+MODIFIES SQL DATA
 BEGIN
   DECLARE locked int;
 
@@ -751,258 +707,17 @@ BEGIN
 
   IF locked = 0 THEN
     SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
-      MESSAGE_TEXT = 'there is no such consumer; hint: use the name of a table [receive.NAME], and run `postbox migrate`';
+      MESSAGE_TEXT =
+        'there is no such consumer; hint: use the name of a table [receive.NAME], and run `postbox migrate`';
   END IF;
 END;;
 
--- Records the outcome of a locked lease whose events were not applied, releases its lanes, and deletes it.
-CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9)) MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
-  DECLARE trial boolean;
-  DECLARE dead varbinary(9);
-  DECLARE due datetime(6);
-  DECLARE reason, listed mediumtext CHARACTER SET utf8mb4;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, IF(c.dead_blocks, 'dead', 'skipped'), c.event_types
-  INTO tries, backoff, backoff_max, dead, listed
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
-
-  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
-  FROM `postbox`.queue_lease s
-  WHERE s.id = lease_id;
-
-  lanes: LOOP
-    SELECT l.lane, l.head, l.last INTO this, first_id, last_id
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id
-    LIMIT 1;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-    ELSEIF verdict = 'released' THEN
-      BEGIN END;
-    ELSEIF verdict = 'deferred' THEN
-      UPDATE `postbox`.queue
-      SET retry_at = due, error = reason, last_outcome = NULL
-      WHERE consumer = name AND lane = this AND id = first_id;
-    ELSEIF verdict = 'ended' THEN
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = dead, attempts = attempts + 1, last_outcome = NULL,
-        error = concat('the handler ended its own transaction, so some of its writes may have stayed: ',
-          coalesce(reason, 'the worker stopped before the handler returned'),
-          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event')
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN   -- the culprit is unknown: no attempt is used
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
-      DELETE FROM `postbox`.queue
-      WHERE consumer = name AND lane = this AND id = first_id
-        AND length(event_type) > 0 AND NOT json_contains(listed, json_quote(event_type));
-      CALL `postbox`.queue_count(name, 0, row_count());
-
-      UPDATE `postbox`.queue
-      SET state = 'suspect', retry_at = utc_timestamp(6) + INTERVAL 5 SECOND, error = reason, last_outcome = verdict
-      WHERE consumer = name AND lane = this AND id = first_id;
-    ELSE
-      UPDATE `postbox`.queue
-      SET error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
-        retry_at = utc_timestamp(6)
-          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
-        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
-        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
-        attempts = attempts + 1
-      WHERE consumer = name AND lane = this AND id = first_id;
-      CALL `postbox`.queue_count(name, 1, 0);
-    END IF;
-
-    CALL `postbox`.queue_advance(name, this);
-  END LOOP;
-
-  IF verdict = 'ended' THEN
-    CALL `postbox`.queue_count(name, 1, 0);
-  END IF;
-
-  DELETE FROM `postbox`.queue_lease
-  WHERE id = lease_id;
-END;;
-
--- Closes all leases that have ended or expired, and those that the calling worker no longer holds. It extends the leases of live
--- workers, before queue_settle() would count them as failures.
-CREATE PROCEDURE `postbox`.queue_sweep(name varbinary(255), caller binary(16), holding mediumtext CHARACTER SET utf8mb4)
+CREATE PROCEDURE `postbox`.leave_queue(
+  name   varchar(256) CHARACTER SET utf8mb4,
+  worker varchar(37) CHARACTER SET utf8mb4,
+  held   mediumtext CHARACTER SET utf8mb4
+)
 MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, taker binary(16);
-  DECLARE verdict varbinary(9);
-  DECLARE has_committed, overdue, is_dropped, is_alive boolean;
-  DECLARE term_ms bigint;
-  DECLARE candidates CURSOR FOR
-    SELECT c.id, c.dropped
-    FROM (
-      SELECT s.id, s.outcome, s.started_by, s.expires_at,
-        s.worker <=> caller AND NOT json_contains_path(holding, 'one', concat('$."', `postbox`.queue_uuid(s.id), '"')) AS dropped
-      FROM `postbox`.queue_lease s
-      WHERE s.consumer = name AND s.state = 'open' AND s.worker IS NOT NULL
-    ) c
-    WHERE c.dropped OR c.outcome IS NOT NULL OR c.started_by IS NOT NULL
-      OR c.expires_at <= utc_timestamp(6) + INTERVAL 1 SECOND;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET lease_id = NULL;
-
-  SELECT c.lease_ms INTO term_ms
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
-
-  OPEN candidates;
-  leases: LOOP
-    FETCH candidates INTO lease_id, is_dropped;
-    IF lease_id IS NULL THEN
-      LEAVE leases;
-    END IF;
-
-    SELECT s.worker, s.outcome, s.started_by IS NOT NULL, s.is_overdue INTO taker, verdict, has_committed, overdue
-    FROM `postbox`.queue_lease s
-    WHERE s.id = lease_id AND s.state = 'open'
-    FOR UPDATE SKIP LOCKED;
-    IF lease_id IS NULL THEN
-      ITERATE leases;
-    END IF;
-
-    SELECT count(*) INTO is_alive
-    FROM `postbox`.queue_worker w
-    WHERE w.consumer = name AND w.id = taker
-      AND w.seen_at > utc_timestamp(6) - INTERVAL greatest(term_ms * IF(has_committed, 10, 1), 3000) * 1000 MICROSECOND;
-
-    IF verdict IS NOT NULL OR is_dropped OR NOT is_alive AND (overdue OR has_committed) THEN
-      CALL `postbox`.queue_close(name, lease_id,
-        IF(has_committed, 'ended', coalesce(verdict, IF(is_dropped, 'released', 'abandoned'))));
-    ELSEIF NOT has_committed THEN
-      -- Even a silent worker gets another second, because its slow handler may have rolled back just now.
-      UPDATE `postbox`.queue_lease
-      SET is_overdue = NOT is_alive, expires_at = utc_timestamp(6) + INTERVAL 2 SECOND
-      WHERE id = lease_id;
-    END IF;
-  END LOOP;
-  CLOSE candidates;
-
-  CALL `postbox`.queue_settle(name);
-END;;
-
--- Leases up to `max` batches. `picked` collects the events' keys, as in take(). An abandoned event gets a trial: it starts in one
--- of the `slots` that are free, and beside no other trial of the last minute.
-CREATE PROCEDURE `postbox`.queue_lease_due(name varbinary(255), taker binary(16), slots int, max int, batch int, term_ms bigint,
-  INOUT picked longtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, this binary(16);
-  DECLARE taken, room, size int DEFAULT 0;
-  DECLARE start, bytes bigint DEFAULT 0;
-  DECLARE has_trial, trial, is_abandoned, is_last boolean DEFAULT FALSE;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  SELECT count(*) > 0 INTO has_trial
-  FROM `postbox`.queue_lease s
-  WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE;
-
-  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
-    SET lease_id = unhex(replace(uuid(), '-', '')), room = batch, size = 0, trial = FALSE;
-
-    WHILE room > 0 AND NOT is_last DO
-      SELECT l.lane, l.head, e.last_outcome <=> 'abandoned' INTO this, start, is_abandoned
-      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-      WHERE l.consumer = name AND l.due_at <= utc_timestamp(6) AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
-      ORDER BY l.due_at
-      LIMIT 1;
-
-      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
-      IF NOT is_last THEN
-        SET trial = is_abandoned AND size = 0;
-        CALL `postbox`.queue_lease_run(name, this, start, lease_id, room, size, bytes, picked);
-      END IF;
-    END WHILE;
-
-    IF size > 0 THEN
-      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
-      VALUES (lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND);
-      SET taken = taken + 1, has_trial = has_trial OR trial;
-    END IF;
-  END WHILE;
-
-  IF rand() * 500 < taken * batch + 1 THEN
-    CALL `postbox`.queue_expire(name);
-  END IF;
-END;;
-
-CREATE PROCEDURE `postbox`.queue_heartbeat(who varbinary(255), caller binary(16), label text CHARACTER SET utf8mb4, slots int,
-  holding mediumtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
-BEGIN
-  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at)
-  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6))
-  ON DUPLICATE KEY UPDATE held = holding, seen_at = utc_timestamp(6);
-
-  DELETE FROM `postbox`.queue_worker
-  WHERE consumer = who AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR;
-END;;
-
--- Selects the columns of take() and `refuses_commit`. The rows of each lease are adjacent.
-CREATE PROCEDURE `postbox`.dispatch(consumer varchar(256) CHARACTER SET utf8mb4, worker varchar(37) CHARACTER SET utf8mb4,
-  name text CHARACTER SET utf8mb4, concurrency int, held mediumtext CHARACTER SET utf8mb4, max int, batch int) MODIFIES SQL DATA
-BEGIN
-  DECLARE who varbinary(1024) DEFAULT consumer;
-  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
-  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
-  DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh boolean;
-
-  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND json_valid(held)) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object';
-  END IF;
-
-  CALL `postbox`.queue_begin();
-  BEGIN
-    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
-    CALL `postbox`.queue_lock(who);
-
-    SELECT c.lease_ms, c.is_paused, c.refuses_commit, w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND
-    INTO term_ms, paused, refuses, is_fresh
-    FROM `postbox`.queue_consumer c
-    LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-    WHERE c.consumer = who;
-
-    IF max > 0 AND is_fresh THEN
-      CALL `postbox`.queue_sweep(who, NULL, '{}');
-    ELSE
-      CALL `postbox`.queue_heartbeat(who, caller, name, concurrency, held);
-      CALL `postbox`.queue_sweep(who, caller, held);
-    END IF;
-
-    IF NOT paused THEN
-      CALL `postbox`.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
-    END IF;
-    COMMIT;
-
-    -- A slow client must not hold the lock, and a session without autocommit must not be left in a transaction.
-    CALL `postbox`.queue_begin();
-    SELECT `postbox`.queue_uuid(s.id) AS lease, `postbox`.queue_uuid(e.event_id) AS event_id, e.event_type, e.aggregate_type,
-      e.aggregate_id, e.aggregate_seq, e.schema_version, e.content_type, e.headers, e.payload, e.topic, e.attempts,
-      e.received_at, refuses AS refuses_commit
-    FROM JSON_TABLE(concat('[', substr(picked, 2), ']'), '$[*]'
-      COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')) p
-    STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
-    STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
-    STRAIGHT_JOIN `postbox`.queue_lease s ON s.id = l.lease AND s.worker = caller
-    ORDER BY p.n;
-    COMMIT;
-  END;
-END;;
-
-CREATE PROCEDURE `postbox`.leave_queue(name varchar(256) CHARACTER SET utf8mb4, worker varchar(37) CHARACTER SET utf8mb4,
-  held mediumtext CHARACTER SET utf8mb4) MODIFIES SQL DATA
 BEGIN
   DECLARE who varbinary(1024) DEFAULT name;
   DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
@@ -1010,60 +725,73 @@ BEGIN
   CALL `postbox`.queue_begin();
   BEGIN
     DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+
     CALL `postbox`.queue_lock(who);
     CALL `postbox`.queue_sweep(who, caller, held);
 
     DELETE FROM `postbox`.queue_worker
     WHERE consumer = who AND id = caller;
+
     COMMIT;
   END;
 END;;
 
--- Also sets the savepoint `postbox_handler`, which lasts for as long as the transaction does.
-CREATE PROCEDURE `postbox`.begin_lease(lease varchar(37) CHARACTER SET utf8mb4) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.begin_lease(lease varchar(37) CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
 BEGIN
   DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
 
+  -- If the handler commits this change by itself, the lease must not expire and run again.
   UPDATE `postbox`.queue_lease
   SET started_by = connection_id(), expires_at = '9999-12-31'
   WHERE id = lease_id AND state = 'open' AND started_by IS NULL AND outcome IS NULL;
+
   IF row_count() <> 1 THEN
     SIGNAL SQLSTATE 'PB009' SET MYSQL_ERRNO = 30009,
       MESSAGE_TEXT = 'the lease has ended; hint: roll back, and do not run the handler';
   END IF;
 
+  -- A savepoint ends with its transaction, so it shows finish_lease() whether the transaction is still the same.
   SAVEPOINT postbox_handler;
 END;;
 
--- Selects `is_intact`, which is 0 if the handler has committed by itself.
-CREATE PROCEDURE `postbox`.finish_lease(lease varchar(37) CHARACTER SET utf8mb4) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.finish_lease(lease varchar(37) CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
 BEGIN
   DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
   DECLARE is_intact int DEFAULT 1;
-  DECLARE CONTINUE HANDLER FOR 1305 SET is_intact = 0;
+  DECLARE CONTINUE HANDLER FOR 1305 SET is_intact = 0;  -- the savepoint does not exist
 
   RELEASE SAVEPOINT postbox_handler;
 
   UPDATE `postbox`.queue_lease
   SET state = 'done', ended_at = utc_timestamp(6)
   WHERE id = lease_id AND state = 'open' AND started_by IS NOT NULL AND outcome IS NULL;
+
   IF row_count() <> 1 THEN
     SIGNAL SQLSTATE 'PB014' SET MYSQL_ERRNO = 30014,
-      MESSAGE_TEXT = 'the transaction ended before the handler returned; hint: do not roll back, and do not catch a deadlock';
+      MESSAGE_TEXT =
+        'the transaction ended before the handler returned; hint: do not roll back, and do not catch a deadlock';
   END IF;
 
   SELECT is_intact;
 END;;
 
--- Stores an outcome. If another transaction holds the lease, `holder` is its connection id, or 0 if that is unknown.
-CREATE PROCEDURE `postbox`.queue_try_end(lease_id binary(16), verdict varbinary(9), reason longtext CHARACTER SET utf8mb4,
-  seconds double, OUT holder bigint unsigned) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_try_end(
+  lease_id   binary(16),
+  verdict    varbinary(9),
+  reason     longtext CHARACTER SET utf8mb4,
+  seconds    double,
+  OUT holder bigint unsigned
+)
+MODIFIES SQL DATA
 BEGIN
   DECLARE locked int;
 
   CALL `postbox`.queue_begin();
   BEGIN
     DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
+
     SELECT count(*) INTO locked
     FROM `postbox`.queue_lease s
     WHERE s.id = lease_id
@@ -1071,84 +799,43 @@ BEGIN
 
     IF locked THEN
       UPDATE `postbox`.queue_lease
-      SET outcome = verdict, error = left(coalesce(reason, 'the handler gave no reason'), 4000), expires_at = '9999-12-31',
+      SET outcome = verdict,
+        error = left(coalesce(reason, 'the handler gave no reason'), 4000),
+        expires_at = '9999-12-31',
         retry_at = utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND
       WHERE id = lease_id AND state = 'open' AND outcome IS NULL;
     ELSE
       COMMIT;
+
+      -- Only an uncommitted read shows the connection id that begin_lease() wrote.
       SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
       START TRANSACTION;
+
       SELECT max(coalesce(s.started_by, 0)) INTO holder
       FROM `postbox`.queue_lease s
       WHERE s.id = lease_id;
     END IF;
+
     COMMIT;
   END;
 END;;
 
--- A transaction that holds the lease for another second has lost its client, so its connection is killed. That needs the caller's
--- privileges: every user may kill their own connections.
-CREATE PROCEDURE `postbox`.end_lease(lease varchar(37) CHARACTER SET utf8mb4, outcome varbinary(10),
-  reason longtext CHARACTER SET utf8mb4, seconds double) MODIFIES SQL DATA SQL SECURITY INVOKER
-ending: BEGIN
-  DECLARE holder bigint unsigned;
-  DECLARE tries int DEFAULT 0;
-  DECLARE CONTINUE HANDLER FOR 1094 BEGIN END;                    -- the connection has just ended
-
-  IF (outcome IN ('failed', 'deferred', 'dead', 'unhandled', 'ended') AND seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the outcome is unknown, or seconds is not 0 to 2592000 (30 days)';
-  END IF;
-
-  WHILE tries < 60 DO
-    CALL `postbox`.queue_try_end(`postbox`.id_of(lease), outcome, reason, seconds, holder);
-    IF holder IS NULL THEN
-      LEAVE ending;
-    ELSEIF tries = 20 AND holder NOT IN (0, connection_id()) THEN
-      KILL holder;
-    END IF;
-    DO sleep(0.05);
-    SET tries = tries + 1;
-  END WHILE;
-
-  SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205, MESSAGE_TEXT = 'another transaction still holds the lease';
-END;;
-
--- Selects `is_lost`. An uncommitted read shows what begin_lease() wrote, until that is rolled back.
-CREATE PROCEDURE `postbox`.check_lease(lease varchar(37) CHARACTER SET utf8mb4) READS SQL DATA
+CREATE PROCEDURE `postbox`.check_lease(lease varchar(37) CHARACTER SET utf8mb4)
+READS SQL DATA
 BEGIN
   DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
 
+  -- An uncommitted read shows what begin_lease() wrote, until that is rolled back.
   SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
   START TRANSACTION;
+
   SELECT count(*) = 0 AS is_lost
   FROM `postbox`.queue_lease s
   WHERE s.id = lease_id AND s.started_by IS NOT NULL;
+
   COMMIT;
 END;;
 
--- Selects `is_drained`. It is a procedure, because a function would lock what it reads at some isolation levels.
-CREATE PROCEDURE `postbox`.is_drained(name varchar(256) CHARACTER SET utf8mb4) READS SQL DATA
-BEGIN
-  DECLARE who varbinary(1024) DEFAULT name;
-
-  CALL `postbox`.queue_begin();
-  SELECT c.is_paused
-    OR NOT EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lane l
-      WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND)
-    AND NOT EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lease s
-      WHERE s.consumer = who
-        AND (s.state <> 'open' OR s.outcome IS NOT NULL OR s.is_overdue AND s.started_by IS NULL
-          AND s.expires_at > utc_timestamp(6)))
-    AS is_drained
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who;
-  COMMIT;
-END;;
 
 DELIMITER ;
 
@@ -1158,6 +845,7 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 2, '55bc411ae84245ff', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
+-- checksum: 5154019171b7c82a
 -- The receiver's position in each topic, and the rules by which it finds an event's fields. The PostgreSQL migration with this
 -- name explains both. This one also stores events above max_allowed_packet, and releases early events in steps.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
@@ -1197,9 +885,14 @@ CREATE TABLE `postbox`.queue_piece (
 
 DELIMITER ;;
 
--- Like queue_promote(), in linear time. Each event uses one of `room`. If none is left, more events may be ready.
-CREATE PROCEDURE `postbox`.queue_promote_some(name varbinary(255), this binary(16), through bigint, INOUT room int,
-  INOUT moved int) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_promote_some(
+  name        varbinary(255),
+  this        binary(16),
+  through     bigint,
+  INOUT room  int,  -- each event uses one; if none is left, more events may be ready
+  INOUT moved int
+)
+MODIFIES SQL DATA
 promoting: BEGIN
   DECLARE reached, early_id, early_seq, old_last, new_last bigint;
   DECLARE is_dead boolean;
@@ -1216,6 +909,7 @@ promoting: BEGIN
   FROM `postbox`.queue_position p
   WHERE p.consumer = name AND p.lane = this;
 
+  -- Opening the cursor reads all its rows, so first check that an event can move.
   SELECT min(e.aggregate_seq) INTO early_seq
   FROM `postbox`.queue e FORCE INDEX (queue_state)
   WHERE e.consumer = name AND e.state = 'early' AND e.lane = this;
@@ -1232,6 +926,7 @@ promoting: BEGIN
   OPEN early;
   events: LOOP
     FETCH early INTO early_id, early_seq, is_dead;
+
     IF early_seq IS NULL OR early_seq > through AND early_seq - 1 > reached THEN
       LEAVE events;
     ELSEIF early_seq <= reached THEN
@@ -1239,11 +934,15 @@ promoting: BEGIN
       SET state = 'skipped', error = 'the aggregate has already passed this aggregate_seq'
       WHERE consumer = name AND lane = this AND id = early_id;
     ELSE
-      SET new_last = new_last + 1, reached = early_seq, moved = moved + 1;
+      SET new_last = new_last + 1,
+        reached = early_seq,
+        moved = moved + 1;
+
       UPDATE `postbox`.queue
       SET id = new_last, state = IF(is_dead, dead, 'new')
       WHERE consumer = name AND lane = this AND id = early_id;
     END IF;
+
     SET room = room - 1;
   END LOOP;
   CLOSE early;
@@ -1263,13 +962,14 @@ promoting: BEGIN
   END IF;
 END;;
 
--- Does what queue_resolve() does for the retry of an early event, in linear time.
-CREATE PROCEDURE `postbox`.queue_retry_early(name varbinary(255), this binary(16), event bigint) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.queue_retry_early(name varbinary(255), this binary(16), event bigint)
+MODIFIES SQL DATA
 BEGIN
   DECLARE through bigint;
   DECLARE room, changed int DEFAULT 0;
 
   CALL `postbox`.queue_lock(name);
+
   SELECT max(e.aggregate_seq) INTO through
   FROM `postbox`.queue e FORCE INDEX (PRIMARY)
   WHERE e.consumer = name AND e.lane = this AND e.id = event AND e.state = 'early';
@@ -1278,8 +978,10 @@ BEGIN
     SET room = 2000;
     CALL `postbox`.queue_promote_some(name, this, through, room, changed);
   END WHILE;
+
   SELECT changed;
 END;;
+
 
 DELIMITER ;
 
@@ -1289,6 +991,7 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 3, '5154019171b7c82a', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
+-- checksum: f801277706495e81
 -- Consumers that need no configuration file. A stream without a sink delivers each event to every subscribed consumer.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
@@ -1298,37 +1001,16 @@ ALTER TABLE `postbox`.queue_consumer
 
 DELIMITER ;;
 
--- Registers a new consumer with the default policy. An existing consumer keeps its policy.
-CREATE PROCEDURE `postbox`.subscribe(name text CHARACTER SET utf8mb4) MODIFIES SQL DATA
+CREATE PROCEDURE `postbox`.unsubscribe(name text CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
 BEGIN
   DECLARE who blob DEFAULT name;
 
-  -- `main` is the name of the stream, and commands take either kind of name.
-  IF who IS NULL
-    OR length(who) NOT BETWEEN 1 AND 100
-    OR name REGEXP '^[[:space:]]|[[:space:]]$|[[:cntrl:]]'
-    OR who = 'main'
-  THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the consumer must be a name of 1 to 100 bytes other than main, without spaces around it';
-  END IF;
-
-  INSERT INTO `postbox`.queue_receiver (consumer)
-  VALUES (who)
-  ON DUPLICATE KEY UPDATE consumer = consumer;
-
-  INSERT INTO `postbox`.queue_consumer
-    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed)
-  VALUES (who, 10, 1000, 300000, 5000, TRUE, 'whole', TRUE)
-  ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
-END;;
-
--- The consumer keeps the events that it has already received.
-CREATE PROCEDURE `postbox`.unsubscribe(name text CHARACTER SET utf8mb4) MODIFIES SQL DATA
-BEGIN
-  DECLARE who blob DEFAULT name;
-
-  IF NOT EXISTS (SELECT 1 FROM `postbox`.queue_consumer c WHERE c.consumer = who) THEN
+  IF NOT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_consumer c
+    WHERE c.consumer = who
+  ) THEN
     SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
       MESSAGE_TEXT = 'there is no such consumer; hint: `postbox status` lists the consumers';
   END IF;
@@ -1338,6 +1020,7 @@ BEGIN
   WHERE c.consumer = who AND c.is_subscribed;
 END;;
 
+
 DELIMITER ;
 
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
@@ -1346,9 +1029,8 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 4, 'f801277706495e81', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
--- The database lists its consumers with their declarations, and tells an ignored event from an applied one. It
--- decides what a handler's failure means, and completes the leases of handlers without a transaction.
--- It needs version 3 of the inbox.
+-- checksum: 9894763c2a8bb1dd
+-- The consumers' declarations, and the events that they have ignored. It needs version 3 of the inbox.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Earlier versions have not recorded what expired. If a consumer has fewer ids than it has received events, assume that
@@ -1375,7 +1057,7 @@ ALTER TABLE `postbox`.queue
   ADD COLUMN digest    bigint;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
--- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+-- replica takes nothing away from a new one.
 CREATE TABLE `postbox`.queue_declaration (
   consumer      varbinary(255) NOT NULL,
   declarer      binary(16)     NOT NULL,  -- random for each process; a worker uses its id
@@ -1405,164 +1087,6 @@ CREATE TABLE `postbox`.queue_ignored (
 
 DELIMITER ;;
 
--- Raises an error unless the option with this name is valid for declare_consumer().
-CREATE PROCEDURE `postbox`.queue_check_option(given longtext CHARACTER SET utf8mb4, name text CHARACTER SET utf8mb4)
-NO SQL
-BEGIN
-  DECLARE exact blob DEFAULT name;
-  DECLARE value, item, label longtext CHARACTER SET utf8mb4;
-  DECLARE problem text CHARACTER SET utf8mb4;
-  DECLARE is_valid boolean DEFAULT FALSE;
-  DECLARE place int DEFAULT 0;
-
-  -- The ranges are those of the configuration file.
-  DECLARE lowest bigint DEFAULT IF(exact = 'lease_ms', 100, 1);
-  DECLARE highest bigint DEFAULT CASE exact
-    WHEN 'attempts_max' THEN 1000000
-    WHEN 'backoff_ms' THEN 86400000
-    WHEN 'backoff_max_ms' THEN 2592000000
-    WHEN 'lease_ms' THEN 3600000
-  END;
-
-  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'worker', 'event_types', 'topics') THEN
-    SET problem = concat('unknown option ', left(name, 18),
-      '; hint: use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks');
-    SET problem = left(problem, 128);
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
-  END IF;
-
-  SET value = json_extract(given, concat('$.', name));
-
-  IF highest IS NOT NULL THEN
-    SET problem = concat('a whole number from ', lowest, ' to ', highest),
-      is_valid = IF(value REGEXP '^[0-9]{1,10}$', value, NULL) BETWEEN lowest AND highest;
-  ELSEIF exact = 'dead_blocks' THEN
-    SET problem = 'true or false',
-      is_valid = value IN ('true', 'false');
-  ELSEIF exact = 'worker' THEN
-    SET problem = 'a UUID',
-      is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
-  ELSE
-    SET problem = 'null, or an array of 1 to 1000 full names of up to 255 characters',
-      is_valid = value = 'null' OR json_type(value) = 'ARRAY' AND json_length(value) BETWEEN 1 AND 1000;
-
-    -- A pattern would match no event type, and so drop the events that it was meant for.
-    WHILE is_valid AND value <> 'null' AND place < json_length(value) DO
-      SET item = json_extract(value, concat('$[', place, ']')),
-        label = json_unquote(item),
-        place = place + 1;
-
-      SET is_valid = json_type(item) = 'STRING'
-        AND char_length(label) BETWEEN 1 AND 255
-        AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
-        AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
-    END WHILE;
-  END IF;
-
-  IF is_valid IS NOT TRUE THEN
-    SET problem = left(concat(name, ' must be ', problem, ', but has ', coalesce(item, value, 'no value')), 128);
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
-  END IF;
-END;;
-
--- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
--- JSON object, and a key that is absent leaves the stored setting alone:
---
---   event_types, topics   an array of names, or null for all
---   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
---   worker                the caller's id in dispatch(); the declaration then lasts while that worker does
---
--- This only adds types and topics. See queue_declaration for how they lapse.
---
--- It joins the caller's transaction. Without one, each statement leaves a valid state, and the call is safe to repeat.
-CREATE PROCEDURE `postbox`.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-declaring: BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE caller binary(16);
-  DECLARE listed, item longtext CHARACTER SET utf8mb4;
-  DECLARE is_renamed, is_listed boolean;
-  DECLARE backslash char(1) CHARACTER SET utf8mb4 DEFAULT char(92);
-  DECLARE place int DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  IF (length(given) <= 262144 AND json_valid(given) AND given REGEXP '^[[:space:]]*[{]') IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the options must be a JSON object of up to 256 KiB, such as {"event_types": ["order.paid"]}';
-  END IF;
-
-  -- MariaDB accepts any character after a backslash. Here, a tilde stands for each backslash that begins an escape.
-  SET item = replace(replace(replace(given, '~', '-'), repeat(backslash, 2), ''), backslash, '~');
-  IF item REGEXP '(?-i)~[^"/bfnrtu]' THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the options are not a valid JSON object; hint: in an SQL literal, write each backslash four times';
-  END IF;
-
-  -- MariaDB keeps a key that is repeated, and would check only its first value.
-  IF json_length(given) <> json_length(json_keys(given)) THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the options repeat a key';
-  END IF;
-
-  WHILE place < json_length(given) DO
-    SET item = json_unquote(json_extract(json_keys(given), concat('$[', place, ']'))),
-      place = place + 1;
-    CALL `postbox`.queue_check_option(given, left(item, 100));
-  END WHILE;
-
-  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
-    listed = json_extract(given, '$.event_types');
-  SET listed = nullif(listed, 'null');
-
-  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
-  WHERE c.consumer = who;
-
-  -- An old replica must still start. It gets no events.
-  IF is_renamed THEN
-    LEAVE declaring;
-  ELSEIF NOT is_listed THEN
-    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
-    CALL `postbox`.subscribe(name);
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
-    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
-    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
-    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
-    c.dead_blocks = coalesce(json_contains(given, 'true', '$.dead_blocks'), c.dead_blocks)
-  WHERE c.consumer = who;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  REPLACE INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
-    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
-  );
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
-  WHERE c.consumer = who;
-
-  SET place = 0;
-  WHILE place < json_length(listed) DO
-    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
-    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
-      place = place + 1;
-
-    UPDATE `postbox`.queue_consumer c
-    SET c.event_types = json_merge_preserve(c.event_types, item)
-    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
-  END WHILE;
-END;;
-
-DELIMITER ;
-
-DELIMITER ;;
-
--- Completes the leases of handlers without a transaction. A lease that has ended meanwhile stays as it is.
 CREATE PROCEDURE `postbox`.queue_finish(caller binary(16), leases mediumtext CHARACTER SET utf8mb4)
 MODIFIES SQL DATA
 BEGIN
@@ -1580,7 +1104,6 @@ BEGIN
   END WHILE;
 END;;
 
--- Appends to the JSON array `lost` those of the running leases that have been closed, or have lost their transaction.
 CREATE PROCEDURE `postbox`.queue_find_lost(
   leases          mediumtext CHARACTER SET utf8mb4,
   has_transaction boolean,
@@ -1614,132 +1137,6 @@ BEGIN
   END WHILE;
 END;;
 
--- Takes the arguments of dispatch(), and `report`, a JSON object whose keys are all optional:
---
---   done                 The leases whose handlers have succeeded without a transaction.
---   with_transaction     Running leases, which are lost if their transaction is gone.
---   without_transaction  Running leases, which are lost if they have ended.
---   until_empty          True to ask for `is_drained`.
---   strict               True to refuse a handler's own commit, whatever the consumer's policy is.
---
--- Selects the rows of dispatch() with the further column `status`, after a first row in which only that column counts.
--- It is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the worker's leases are safe without another
--- call.
-CREATE PROCEDURE `postbox`.dispatch_leases(
-  consumer    varchar(256) CHARACTER SET utf8mb4,
-  worker      varchar(37) CHARACTER SET utf8mb4,
-  name        text CHARACTER SET utf8mb4,
-  concurrency int,
-  held        mediumtext CHARACTER SET utf8mb4,
-  max         int,
-  batch       int,
-  report      mediumtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who varbinary(1024) DEFAULT consumer;
-  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
-  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
-  DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh, drained boolean DEFAULT FALSE;
-
-  IF (
-    max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
-    AND json_valid(held) AND json_valid(report)
-  ) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held and report JSON objects';
-  END IF;
-
-  CALL `postbox`.queue_begin();
-  BEGIN
-    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
-
-    CALL `postbox`.queue_lock(who);
-    CALL `postbox`.queue_finish(caller, json_extract(report, '$.done'));
-
-    SELECT c.lease_ms, c.is_paused, c.refuses_commit OR json_contains(report, '{"strict": true}'),
-      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND
-    INTO term_ms, paused, refuses, is_fresh
-    FROM `postbox`.queue_consumer c
-    LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-    WHERE c.consumer = who;
-
-    -- A busy worker calls many times a second. About one call per second stores a heartbeat and compares `held`.
-    IF max > 0 AND is_fresh THEN
-      CALL `postbox`.queue_sweep(who, NULL, '{}');
-    ELSE
-      CALL `postbox`.queue_heartbeat(who, caller, name, concurrency, held);
-      CALL `postbox`.queue_sweep(who, caller, held);
-    END IF;
-
-    IF NOT paused THEN
-      CALL `postbox`.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
-    END IF;
-
-    COMMIT;
-
-    CALL `postbox`.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
-    CALL `postbox`.queue_find_lost(json_extract(report, '$.without_transaction'), FALSE, lost);
-
-    -- The reply has its own transaction, because a slow client must not hold the lock.
-    CALL `postbox`.queue_begin();
-
-    IF json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0 THEN
-      SELECT paused
-        OR (
-          SELECT l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
-          FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-          WHERE l.consumer = who AND l.due_at IS NOT NULL
-          ORDER BY l.due_at
-          LIMIT 1
-        ) IS NOT TRUE
-        AND NOT EXISTS (
-          SELECT 1
-          FROM `postbox`.queue_lease s
-          WHERE s.consumer = who
-            AND (
-              s.state <> 'open'
-              OR s.outcome IS NOT NULL
-              OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
-            )
-        )
-      INTO drained;
-    END IF;
-
-    -- The stored heartbeat can be 900 ms older than this call.
-    SET summary = concat(
-      '{"lost": ', lost,
-      ', "is_drained": ', IF(drained, 'true', 'false'),
-      ', "lease_ms": ', greatest(term_ms, 3000) - 900, '}'
-    );
-
-    SELECT IF(p.n = 1, NULL, `postbox`.queue_uuid(s.id)) AS lease,
-      IF(p.n = 1, NULL, `postbox`.queue_uuid(e.event_id)) AS event_id,
-      e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
-      e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
-      refuses AS refuses_commit,
-      IF(p.n = 1, summary, NULL) AS status
-    FROM JSON_TABLE(
-      concat('[["", 0]', picked, ']'),
-      '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')
-    ) p
-    LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
-    LEFT JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
-    LEFT JOIN `postbox`.queue_lease s ON s.id = l.lease AND s.worker = caller
-    WHERE p.n = 1 OR s.id IS NOT NULL
-    ORDER BY p.n;
-
-    COMMIT;
-  END;
-END;;
-
-DELIMITER ;
-
-DELIMITER ;;
-
--- Counts a conflict against the first event of a lease, and returns that event's total.
 CREATE PROCEDURE `postbox`.queue_count_conflict(lease_id binary(16), OUT total bigint)
 MODIFIES SQL DATA
 BEGIN
@@ -1775,7 +1172,6 @@ BEGIN
   END;
 END;;
 
--- Names the server's timeout that may have ended a lease's transaction. Drivers report only a closed connection.
 CREATE PROCEDURE `postbox`.queue_timeout_hint(lease_id binary(16), OUT note text CHARACTER SET utf8mb4)
 READS SQL DATA
 BEGIN
@@ -1809,117 +1205,6 @@ BEGIN
   );
 END;;
 
--- Whether queue_close() will make the lease's events dead. `verdict` applies unless the lease has an outcome already.
--- If the lease is gone, `is_dead` keeps its value.
-CREATE PROCEDURE `postbox`.queue_predict_death(lease_id binary(16), verdict varbinary(9), INOUT is_dead boolean)
-READS SQL DATA
-BEGIN
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  CALL `postbox`.queue_begin();
-
-  SELECT CASE
-    WHEN s.state <> 'open' THEN FALSE
-    WHEN coalesce(s.outcome, verdict) = 'ended' OR s.started_by IS NOT NULL THEN TRUE
-    WHEN coalesce(s.outcome, verdict) = 'deferred' THEN FALSE
-    WHEN s.events > 1 THEN FALSE
-    WHEN coalesce(s.outcome, verdict) = 'unhandled' AND c.event_types IS NOT NULL THEN FALSE
-    WHEN coalesce(s.outcome, verdict) = 'dead' THEN TRUE
-    ELSE e.attempts + 1 >= c.attempts_max
-  END INTO is_dead
-  FROM `postbox`.queue_lease s
-  STRAIGHT_JOIN `postbox`.queue_consumer c ON c.consumer = s.consumer
-  STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (queue_lane_lease) ON l.lease = s.id
-  STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-  WHERE s.id = lease_id
-  LIMIT 1;
-
-  COMMIT;
-END;;
-
--- Like end_lease(), but chooses the outcome. `code` is the error's SQLSTATE or empty, and `number` its number or 0. The
--- kinds:
---
---   not_begun  The handler never began.
---   ended      The handler ended its transaction.
---   stale      An ORM's optimistic lock failed.
---   later      The handler asked to run again after `seconds`.
---   permanent  The handler raised the permanent error.
---   unhandled  The worker has no handler.
---   error      Any other failure of a handler with a transaction.
---   external   Any other failure of a handler without one.
---
--- Selects `outcome`, `note` and `is_dead`, which says whether the failure makes the events dead. The worker logs the
--- error unless they are `deferred`, null and false.
-CREATE PROCEDURE `postbox`.fail_lease(
-  lease   varchar(37) CHARACTER SET utf8mb4,
-  kind    varbinary(10),
-  code    blob,
-  number  int,
-  reason  longtext CHARACTER SET utf8mb4,
-  seconds double
-)
-MODIFIES SQL DATA
-SQL SECURITY INVOKER
-BEGIN
-  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
-  DECLARE note text CHARACTER SET utf8mb4;
-  DECLARE is_dead boolean DEFAULT FALSE;
-  DECLARE delay double DEFAULT 0.02;
-  DECLARE total bigint;
-
-  -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
-  DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
-
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the kind is unknown';
-
-  ELSEIF kind = 'not_begun' THEN
-    BEGIN END;
-
-  ELSEIF kind = 'external' THEN
-    -- Nothing was rolled back, so no retry is free.
-    SET outcome = 'failed';
-
-  ELSEIF (kind = 'ended' OR code = 'PB014' OR number = 30014) AND NOT is_rolled_back THEN
-    SET outcome = 'ended';
-
-  ELSEIF is_rolled_back OR code = '40001' THEN
-    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
-    CALL `postbox`.queue_count_conflict(lease_id, total);
-    SET delay = IF(total < 50, delay, 0.1),
-      note = IF(total MOD 50 = 0, concat('the event has had ', total, ' conflicts'), NULL);
-
-  ELSEIF kind = 'stale' THEN
-    -- The handler may expect a version that never returns, so each attempt has only five free retries.
-    CALL `postbox`.queue_count_conflict(lease_id, total);
-    SET outcome = IF(total MOD 6 = 0, 'failed', 'deferred');
-
-  ELSEIF kind = 'later' THEN
-    SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
-
-  ELSEIF kind = 'permanent' THEN
-    SET outcome = 'dead';
-
-  ELSEIF kind = 'unhandled' THEN
-    SET outcome = 'unhandled';
-
-  ELSE
-    SET outcome = 'failed';
-    CALL `postbox`.queue_timeout_hint(lease_id, note);
-  END IF;
-
-  -- After end_lease(), any worker's sweep may delete the lease.
-  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
-  CALL `postbox`.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
-
-  -- end_lease() may have waited for a commit that was still in flight, and has applied the events.
-  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
-
-  SELECT outcome, note, is_dead;
-END;;
 
 DELIMITER ;
 
@@ -1929,202 +1214,17 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 5, '9894763c2a8bb1dd', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
--- take() and dispatch() close each other's leases, by one retry policy, and record the events that they ignore.
--- Applying an event renews its row in the inbox.
---
--- MySQL cannot replace a routine atomically. `postbox migrate` makes the workers wait meanwhile. With this script, a
--- worker's call between a DROP and its CREATE fails, and changes nothing. It is safe to repeat this step.
+-- checksum: 64934f63929ac31e
+-- Changes only routines. It is safe to repeat this step.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 DELIMITER ;;
 
--- Removes the events of a locked lease that is done, releases its lanes, and deletes it.
-DROP PROCEDURE IF EXISTS `postbox`.queue_apply;;
-CREATE PROCEDURE `postbox`.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE first_id, last_id bigint;
-  DECLARE was_refused, is_stale boolean;
-
-  -- A new search for each lane would pass the index entries of all those that are already released.
-  DECLARE leased CURSOR FOR
-    SELECT l.lane, l.head, l.last
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  OPEN leased;
-  lanes: LOOP
-    FETCH leased INTO this, first_id, last_id;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-    END IF;
-
-    SELECT max(i.duplicates > 0), max(i.accepted_at IS NULL OR i.accepted_at < utc_timestamp() - INTERVAL 12 HOUR)
-    INTO was_refused, is_stale
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
-    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
-
-    -- A handler that calls accept() finds the receiver's row, and skips its event. accept() cannot be replaced while
-    -- consumers call it, but it counts its refusals.
-    IF was_refused THEN
-      UPDATE `postbox`.queue e FORCE INDEX (PRIMARY)
-      STRAIGHT_JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = e.event_id AND i.consumer = name
-      SET i.duplicates = 0,
-        e.state = 'skipped',
-        e.error = concat(
-          'accept() refused the event while it was queued, so the handler may have skipped it; ',
-          'hint: remove that call from the handler, and retry the event; ',
-          'if only another process made the call, the event is applied: discard it'
-        )
-      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
-        AND i.duplicates > 0;
-    END IF;
-
-    -- An event can wait for longer than the inbox keeps its id, so the retention starts again now.
-    IF is_stale THEN
-      INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
-      SELECT e.event_id, name, utc_timestamp(), e.digest
-      FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-      WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect')
-      ON DUPLICATE KEY UPDATE accepted_at = utc_timestamp();
-    END IF;
-
-    INSERT INTO `postbox`.queue_applied (consumer, applied_at, event_id)
-    SELECT name, ended, e.event_id
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = name AND e.lane = this AND e.id BETWEEN first_id AND last_id AND e.state IN ('new', 'suspect');
-
-    -- concat() keeps the planner from using the index queue_state.
-    DELETE FROM `postbox`.queue
-    WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND concat(state) IN ('new', 'suspect');
-
-    CALL `postbox`.queue_advance(name, this);
-  END LOOP;
-  CLOSE leased;
-
-  DELETE FROM `postbox`.queue_lease
-  WHERE id = lease_id;
-END;;
-
--- Records the outcome of a locked lease whose events were not applied, releases its lanes, and deletes it.
-DROP PROCEDURE IF EXISTS `postbox`.queue_close;;
-CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
-  DECLARE trial boolean;
-  DECLARE dead varbinary(9);
-  DECLARE due datetime(6);
-  DECLARE reason, listed mediumtext CHARACTER SET utf8mb4;
-
-  -- A new search for each lane would pass the index entries of all those that are already released.
-  DECLARE leased CURSOR FOR
-    SELECT l.lane, l.head, l.last
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, IF(c.dead_blocks, 'dead', 'skipped'), c.event_types
-  INTO tries, backoff, backoff_max, dead, listed
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
-
-  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
-  FROM `postbox`.queue_lease s
-  WHERE s.id = lease_id;
-
-  OPEN leased;
-  lanes: LOOP
-    FETCH leased INTO this, first_id, last_id;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-
-    ELSEIF verdict = 'released' THEN
-      -- The events stay as they are.
-      BEGIN END;
-
-    ELSEIF verdict = 'deferred' THEN
-      -- The rest of the lane waits behind its first event.
-      UPDATE `postbox`.queue
-      SET retry_at = due, error = coalesce(reason, 'the handler deferred the event'), last_outcome = NULL
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-    ELSEIF verdict = 'ended' THEN
-      -- Any event of the lease may have left writes, so none of them runs again without an operator.
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = dead,
-        attempts = attempts + 1,
-        last_outcome = NULL,
-        error = concat(
-          'the handler ended its own transaction, so some of its writes may have stayed: ',
-          coalesce(reason, 'the worker stopped before the handler returned'),
-          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event'
-        )
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-
-    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN
-      -- It is unknown which event caused the failure, so no attempt is used. Each event runs alone next time.
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-
-    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
-      -- An event of an unlisted type is ignored. One without a type never is, because the receiver may have looked for
-      -- the type in the wrong field.
-      REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-      SELECT name, e.event_id, left(e.event_type, 255), utc_timestamp(6)
-      FROM `postbox`.queue e
-      WHERE e.consumer = name AND e.lane = this AND e.id = first_id
-        AND length(e.event_type) > 0
-        AND NOT json_contains(listed, json_quote(e.event_type));
-
-      DELETE FROM `postbox`.queue
-      WHERE consumer = name AND lane = this AND id = first_id
-        AND length(event_type) > 0
-        AND NOT json_contains(listed, json_quote(event_type));
-
-      CALL `postbox`.queue_count(name, 0, row_count());
-
-      -- Any other event waits for a worker that has a handler for it, and uses no attempt.
-      UPDATE `postbox`.queue
-      SET state = 'suspect', retry_at = utc_timestamp(6) + INTERVAL 5 SECOND, error = reason, last_outcome = verdict
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-    ELSE
-      -- The event failed alone, and uses an attempt. MySQL assigns from left to right, so `attempts` must come last.
-      UPDATE `postbox`.queue
-      SET error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
-        retry_at = utc_timestamp(6)
-          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
-        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
-        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
-        attempts = attempts + 1
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-      CALL `postbox`.queue_count(name, 1, 0);
-    END IF;
-
-    CALL `postbox`.queue_advance(name, this);
-  END LOOP;
-  CLOSE leased;
-
-  IF verdict = 'ended' THEN
-    CALL `postbox`.queue_count(name, 1, 0);
-  END IF;
-
-  DELETE FROM `postbox`.queue_lease
-  WHERE id = lease_id;
-END;;
-
--- Closes all leases that have ended or expired, and those that the calling worker no longer holds.
-DROP PROCEDURE IF EXISTS `postbox`.queue_sweep;;
-CREATE PROCEDURE `postbox`.queue_sweep(name varbinary(255), caller binary(16), holding mediumtext CHARACTER SET utf8mb4)
+CREATE PROCEDURE `postbox`.queue_sweep(
+  name    varbinary(255),
+  caller  binary(16),                       -- the calling worker, or null
+  holding mediumtext CHARACTER SET utf8mb4  -- its leases, like `held` in dispatch_leases()
+)
 MODIFIES SQL DATA
 BEGIN
   DECLARE lease_id, taker binary(16);
@@ -2132,6 +1232,7 @@ BEGIN
   DECLARE has_committed, overdue, is_dropped, is_orphan, is_alive boolean;
   DECLARE ended datetime(6);
   DECLARE term_ms bigint;
+
   -- An extended lease is due a second before it expires, so that is_drained() still waits for it then.
   DECLARE candidates CURSOR FOR
     SELECT c.id, c.dropped
@@ -2142,7 +1243,10 @@ BEGIN
       FROM `postbox`.queue_lease s
       WHERE s.consumer = name
     ) c
-    WHERE c.state <> 'open' OR c.dropped OR c.outcome IS NOT NULL OR c.started_by IS NOT NULL
+    WHERE c.state <> 'open'
+      OR c.dropped
+      OR c.outcome IS NOT NULL
+      OR c.started_by IS NOT NULL
       OR c.expires_at <= utc_timestamp(6) + INTERVAL IF(c.worker IS NULL AND NOT c.is_overdue, 0, 1) SECOND;
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET lease_id = NULL;
 
@@ -2153,6 +1257,7 @@ BEGIN
   OPEN candidates;
   leases: LOOP
     FETCH candidates INTO lease_id, is_dropped;
+
     IF lease_id IS NULL THEN
       LEAVE leases;
     END IF;
@@ -2163,7 +1268,8 @@ BEGIN
     WHERE s.id = lease_id
     FOR UPDATE SKIP LOCKED;
 
-    IF lease_id IS NULL THEN                                      -- its handler is running
+    IF lease_id IS NULL THEN
+      -- The row is locked, so its handler is running.
       ITERATE leases;
     END IF;
 
@@ -2215,10 +1321,6 @@ BEGIN
   CLOSE candidates;
 END;;
 
--- Closes the leases that have ended or expired, for a caller that holds none.
-DROP PROCEDURE IF EXISTS `postbox`.queue_settle;;
-CREATE PROCEDURE `postbox`.queue_settle(name varbinary(255)) MODIFIES SQL DATA
-CALL `postbox`.queue_sweep(name, NULL, '{}');;
 
 DELIMITER ;
 
@@ -2228,14 +1330,8 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 6, '64934f63929ac31e', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
--- A worker gets only the types that it has declared. An event without a handler waits, steps aside and returns, and
--- only set_consumer() removes a type. The reply to a heartbeat has the consumer's warnings.
---
--- On MySQL, end_lease() also works without autocommit. On MariaDB, declare_consumer() leaves dead_blocks alone unless
--- the options have that key.
---
--- MySQL cannot replace a routine atomically. `postbox migrate` makes the workers wait meanwhile. With this script, a
--- worker's call between a DROP and its CREATE fails, and changes nothing.
+-- checksum: 663fd136d090a613
+-- Events without a handler.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind the ALTER, so a long transaction or a dump must make it fail soon.
@@ -2294,48 +1390,6 @@ BEGIN
   END WHILE;
 END;;
 
-CREATE PROCEDURE `postbox`.queue_prepare_worker(
-  who       varbinary(255),
-  caller    binary(16),
-  OUT types longtext CHARACTER SET utf8mb4,
-  OUT late  longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-preparing: BEGIN
-  DECLARE has_list, has_unhandled boolean;
-  DECLARE present, known bigint;
-  DECLARE started datetime(6);
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  SET late = '[]';
-
-  SELECT c.event_types IS NOT NULL, c.revision, w.revision, w.event_types, w.started_at,
-    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who)
-  INTO has_list, present, known, types, started, has_unhandled
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-  WHERE c.consumer = who;
-
-  IF has_list IS NOT TRUE THEN
-    SET types = NULL;
-    LEAVE preparing;
-  ELSEIF caller IS NULL THEN
-    CALL `postbox`.queue_types_of(who, NULL, types);
-  ELSEIF (known = present) IS NOT TRUE THEN
-    CALL `postbox`.queue_types_of(who, caller, types);
-    CALL `postbox`.queue_find_aside(who);
-    SET has_unhandled = TRUE;
-
-    UPDATE `postbox`.queue_worker
-    SET event_types = types, revision = present
-    WHERE consumer = who AND id = caller;
-  END IF;
-
-  IF has_unhandled THEN
-    CALL `postbox`.queue_returning(who, types, started, late);
-  END IF;
-END;;
-
 CREATE PROCEDURE `postbox`.queue_add_names(
   INOUT list longtext CHARACTER SET utf8mb4,
   items      longtext CHARACTER SET utf8mb4,
@@ -2357,440 +1411,12 @@ BEGIN
   END WHILE;
 END;;
 
-CREATE PROCEDURE `postbox`.queue_wants_all(who varbinary(255), counts_replaced boolean, OUT wants_all boolean)
-READS SQL DATA
-BEGIN
-  SELECT (
-    max(json_contains(d.options, '{"event_types": null}'))
-    OR max(d.kind IN ('file', 'option') AND NOT json_contains_path(d.options, 'one', '$.event_types'))
-      AND NOT max(d.kind IN ('worker', 'sql') AND json_contains_path(d.options, 'one', '$.event_types'))
-  ) IS TRUE INTO wants_all
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who AND d.lapsed_us IS NULL AND (counts_replaced OR d.replaced_us IS NULL);
-END;;
-
-CREATE PROCEDURE `postbox`.queue_types_of(who varbinary(255), caller binary(16), OUT types longtext CHARACTER SET utf8mb4)
-READS SQL DATA
-finding: BEGIN
-  DECLARE items longtext CHARACTER SET utf8mb4;
-  DECLARE has_more boolean;       -- the queue can have types that the present lists lack
-  DECLARE is_configured boolean;  -- a file or SQL has a list
-  DECLARE wants_all boolean;
-  DECLARE lists CURSOR FOR
-    SELECT d.options
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.lapsed_us IS NULL AND (d.kind = 'worker' OR d.replaced_us IS NULL);
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET items = NULL;
-
-  SELECT json_extract(d.options, '$.event_types') INTO items
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who AND d.declarer = caller;
-
-  IF items IS NOT NULL THEN
-    SET types = IF(items = 'null', NULL, '[]');
-    CALL `postbox`.queue_add_names(types, items, NULL);
-    LEAVE finding;
-  END IF;
-
-  SELECT max(d.kind = 'worker' OR d.replaced_us IS NOT NULL),
-    max(d.kind <> 'worker' AND json_contains_path(d.options, 'one', '$.event_types'))
-  INTO has_more, is_configured
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who AND d.lapsed_us IS NULL;
-
-  IF has_more IS NOT TRUE OR caller IS NOT NULL AND NOT is_configured THEN
-    LEAVE finding;
-  END IF;
-
-  SET types = '[]';
-
-  OPEN lists;
-  REPEAT
-    FETCH lists INTO items;
-    CALL `postbox`.queue_add_names(types, json_extract(items, '$.event_types'), NULL);
-  UNTIL items IS NULL END REPEAT;
-  CLOSE lists;
-
-  CALL `postbox`.queue_wants_all(who, FALSE, wants_all);
-  SET types = IF(wants_all, NULL, nullif(types, '[]'));
-END;;
-
-CREATE PROCEDURE `postbox`.queue_narrow(
-  who           varbinary(255),
-  path          varchar(20) CHARACTER SET utf8mb4,
-  kept          longtext CHARACTER SET utf8mb4,
-  INOUT missing longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE caller binary(16);
-  DECLARE items, list, together longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE is_configured, is_replaced, is_chosen, is_open boolean DEFAULT FALSE;
-  DECLARE declarations CURSOR FOR
-    SELECT d.declarer, d.options, d.kind IN ('file', 'option'), d.replaced_us IS NOT NULL
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.lapsed_us IS NULL
-    FOR UPDATE;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET caller = NULL;
-
-  OPEN declarations;
-  narrowing: LOOP
-    FETCH declarations INTO caller, items, is_configured, is_replaced;
-    SET items = json_extract(items, path);
-
-    IF caller IS NULL THEN
-      LEAVE narrowing;
-    ELSEIF items IS NULL AND NOT is_replaced THEN
-      SET is_open = is_open OR is_configured;
-      ITERATE narrowing;
-    END IF;
-
-    SET list = IF(items = 'null', kept, '[]');
-    CALL `postbox`.queue_add_names(list, items, kept);
-
-    UPDATE `postbox`.queue_declaration d
-    SET d.options = json_set(d.options, path, json_extract(list, '$'))
-    WHERE d.consumer = who AND d.declarer = caller;
-
-    IF path = '$.event_types' OR NOT is_replaced THEN
-      CALL `postbox`.queue_add_names(together, list, NULL);
-      SET is_chosen = is_chosen OR NOT is_configured;
-    END IF;
-  END LOOP;
-  CLOSE declarations;
-
-  IF json_length(together) = json_length(kept) AND (is_chosen OR NOT is_open) THEN
-    SET missing = json_remove(missing, path);
-  END IF;
-END;;
-
-CREATE PROCEDURE `postbox`.set_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE types, patterns longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE missing longtext CHARACTER SET utf8mb4 DEFAULT given;  -- what the existing declarations cannot express
-  DECLARE is_known, has_file boolean;
-  DECLARE discarded bigint DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  CALL `postbox`.queue_check_options(given);
-  CALL `postbox`.queue_add_names(types, json_extract(given, '$.event_types'), NULL);
-  CALL `postbox`.queue_add_names(patterns, json_extract(given, '$.topics'), NULL);
-
-  IF json_length(given) = 0 OR json_length(given) <> (types <> '[]') + (patterns <> '[]') THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
-  END IF;
-
-  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
-  SELECT count(*) INTO is_known
-  FROM `postbox`.queue_receiver r
-  WHERE r.consumer = who
-  FOR UPDATE;
-
-  SELECT count(*) > 0 AND is_known INTO is_known
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND c.renamed_to IS NULL
-  FOR UPDATE;
-
-  IF NOT is_known THEN
-    SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
-      MESSAGE_TEXT =
-        'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
-  END IF;
-
-  IF patterns <> '[]' THEN
-    CALL `postbox`.queue_narrow(who, '$.topics', patterns, missing);
-
-    SELECT count(*) > 0 INTO has_file
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL AND d.lapsed_us IS NULL;
-
-    -- The routes of an earlier file would still bring events under these topics.
-    UPDATE `postbox`.queue_declaration d
-    SET d.options = json_remove(d.options, '$.routes')
-    WHERE d.consumer = who AND d.replaced_us IS NOT NULL AND has_file;
-  END IF;
-
-  IF types <> '[]' THEN
-    CALL `postbox`.queue_narrow(who, '$.event_types', types, missing);
-  END IF;
-
-  -- A declaration in SQL outlasts every later file, so none is added if the others already give these lists.
-  IF json_length(missing) > 0 THEN
-    INSERT INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-    VALUES (who, unhex(replace(uuid(), '-', '')), 'sql', missing, now_us, now_us, now_us);
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.revision = c.revision + 1, c.event_types = IF(types = '[]', c.event_types, types)
-  WHERE c.consumer = who;
-
-  IF types <> '[]' THEN
-    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
-    SET e.state = 'discarded', e.error = 'its type was removed from the consumer'
-    WHERE e.consumer = who AND e.state = 'aside' AND NOT json_contains(types, json_quote(e.event_type));
-    SET discarded = row_count();
-
-    DELETE FROM `postbox`.queue_unhandled
-    WHERE consumer = who AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4)));
-  END IF;
-
-  INSERT INTO `postbox`.queue_operation (at, verb, consumer, selection, events, who)
-  VALUES (utc_timestamp(6), 'set', who, given, discarded, user());
-END;;
-
-CREATE PROCEDURE `postbox`.queue_lease_lane(
-  name         varbinary(255),
-  this         binary(16),
-  start        bigint,  -- the lane's head
-  lease_id     binary(16),
-  INOUT room   int,     -- the number of events that still fit; becomes 0 when the batch must end
-  INOUT size   int,     -- the number of events in the lease
-  INOUT bytes  bigint,  -- the size of the picked payloads
-  INOUT picked longtext CHARACTER SET utf8mb4,
-  types        longtext CHARACTER SET utf8mb4,  -- see queue_prepare_worker()
-  late         longtext CHARACTER SET utf8mb4,
-  INOUT others longtext CHARACTER SET utf8mb4   -- see queue_pass_over()
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE event_id, event_bytes, first_id, last_id bigint;
-  DECLARE event_state varbinary(9);
-  DECLARE is_passed boolean;
-  DECLARE run CURSOR FOR
-    SELECT e.id, e.state, coalesce(length(e.payload), 0),
-      types IS NOT NULL AND e.state <> 'dead' AND length(e.event_type) > 0
-        AND NOT json_contains(types, json_quote(e.event_type))
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
-    ORDER BY e.id
-    LIMIT room;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET event_state = NULL;
-
-  IF late <> '[]' THEN
-    CALL `postbox`.queue_return_lane(name, this, late);
-    SET start = 0;
-  END IF;
-
-  OPEN run;
-  events: WHILE room > 0 DO
-    FETCH run INTO event_id, event_state, event_bytes, is_passed;
-
-    IF event_state IS NULL OR event_state = 'dead' OR is_passed THEN
-      LEAVE events;
-    ELSEIF size > 0 AND (event_state = 'suspect' OR bytes + event_bytes > 16777216) THEN
-      -- A suspect event runs alone, and only a lease's first event may take the payloads beyond 16 MiB.
-      SET room = 0;
-    ELSE
-      SET first_id = coalesce(first_id, event_id),
-        last_id = event_id,
-        size = size + 1,
-        bytes = bytes + event_bytes,
-        room = IF(event_state = 'suspect', 0, room - 1),
-        picked = concat(picked, ',["', hex(this), '",', event_id, ']');
-    END IF;
-  END WHILE;
-  CLOSE run;
-
-  IF first_id IS NOT NULL THEN
-    UPDATE `postbox`.queue_lane
-    SET head = first_id, last = last_id, lease = lease_id, due_at = NULL
-    WHERE consumer = name AND lane = this;
-  ELSEIF is_passed THEN
-    CALL `postbox`.queue_pass_over(name, this, event_id, NULL, others);
-
-    -- Each such event counts as 32 KiB, so that one call passes over about 500 at most.
-    SET bytes = bytes + 32768;
-    SET room = IF(bytes < 16777216, room, 0);
-  ELSEIF room > 0 THEN
-    -- The lane's first event arrived dead, so the lane must stop being due.
-    CALL `postbox`.queue_advance(name, this);
-  END IF;
-END;;
-
-CREATE PROCEDURE `postbox`.queue_note_unhandled(
-  who             varbinary(255),
-  type            varbinary(1020),
-  this            binary(16),
-  event           bigint,
-  reported        boolean,
-  may_wait        boolean,
-  OUT steps_aside boolean
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE began, last_aside datetime(6);
-
-  -- The time counts only while the event that started it has no handler.
-  SELECT max(u.since), max(u.aside_at) INTO began, last_aside
-  FROM `postbox`.queue_unhandled u
-  STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = u.consumer AND e.lane = u.lane AND e.id = u.id
-  WHERE u.consumer = who AND u.event_type = type AND e.state IN ('suspect', 'aside') AND e.last_outcome = 'unhandled';
-
-  -- A worker that has started since the last event stepped aside must get its turn first; see queue_returning().
-  SELECT (NOT may_wait OR began <= utc_timestamp(6) - INTERVAL 5 MINUTE) IS TRUE AND count(*) = 0 INTO steps_aside
-  FROM `postbox`.queue_worker w
-  WHERE w.consumer = who
-    AND w.started_at > last_aside
-    AND w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
-    AND (w.event_types IS NULL OR json_contains(w.event_types, json_quote(CONVERT(type USING utf8mb4))));
-
-  IF began IS NULL THEN
-    INSERT INTO `postbox`.queue_unhandled (consumer, event_type, since, lane, id, is_reported)
-    VALUES (who, type, utc_timestamp(6), this, event, reported)
-    ON DUPLICATE KEY UPDATE since = utc_timestamp(6), lane = this, id = event, is_reported = reported;
-  END IF;
-
-  IF steps_aside THEN
-    UPDATE `postbox`.queue_unhandled
-    SET aside_at = utc_timestamp(6), is_reported = reported
-    WHERE consumer = who AND event_type = type;
-  END IF;
-END;;
-
 CREATE PROCEDURE `postbox`.queue_skip_downtime(who varbinary(255))
 MODIFIES SQL DATA
 UPDATE `postbox`.queue_unhandled u
 STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = u.consumer AND e.lane = u.lane AND e.id = u.id
 SET u.since = utc_timestamp(6) - INTERVAL greatest(timestampdiff(SECOND, u.since, e.retry_at), 0) SECOND
 WHERE u.consumer = who AND u.aside_at IS NULL AND e.retry_at IS NOT NULL;;
-
-CREATE PROCEDURE `postbox`.queue_pass_over(
-  who          varbinary(255),
-  this         binary(16),
-  event        bigint,
-  report       mediumtext CHARACTER SET utf8mb4,
-  INOUT others longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-passing: BEGIN
-  DECLARE type longtext CHARACTER SET utf8mb4;
-  DECLARE event_uuid binary(16);
-  DECLARE has_worker boolean;   -- a running worker gets this type
-  DECLARE has_handler boolean;  -- it has also declared the type
-  DECLARE is_wanted, may_wait, steps_aside boolean DEFAULT FALSE;
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
-
-  -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field. An empty list
-  -- stands for all types, whose events wait for a handler instead of failing.
-  SELECT e.event_id, e.event_type,
-    length(e.event_type) = 0
-      OR coalesce(c.event_types, '[]') = '[]'
-      OR json_contains(c.event_types, json_quote(e.event_type))
-  INTO event_uuid, type, is_wanted
-  FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-  JOIN `postbox`.queue_consumer c ON c.consumer = e.consumer
-  WHERE e.consumer = who AND e.lane = this AND e.id = event;
-
-  SELECT count(*) > 0, max(json_contains_path(d.options, 'one', '$.event_types')) IS TRUE INTO has_worker, has_handler
-  FROM `postbox`.queue_worker w
-  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = w.consumer AND d.declarer = w.id
-  WHERE w.consumer = who
-    AND w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
-    AND (w.event_types IS NULL OR json_contains(w.event_types, json_quote(type)));
-
-  IF has_worker AND report IS NULL THEN
-    SET others = json_merge_preserve(others, json_quote(type));
-    LEAVE passing;
-  END IF;
-
-  SET may_wait = is_wanted;
-
-  IF NOT is_wanted THEN
-    CALL `postbox`.queue_wants_all(who, TRUE, is_wanted);
-  END IF;
-
-  IF NOT is_wanted THEN
-    REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-    VALUES (who, event_uuid, left(type, 255), utc_timestamp(6));
-
-    DELETE FROM `postbox`.queue
-    WHERE consumer = who AND lane = this AND id = event;
-
-    CALL `postbox`.queue_advance(who, this);
-    CALL `postbox`.queue_count(who, 0, 1);
-    LEAVE passing;
-  END IF;
-
-  -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
-  IF NOT may_wait THEN
-    CALL `postbox`.queue_wants_all(who, FALSE, may_wait);
-  END IF;
-
-  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
-  IF NOT has_handler AND char_length(type) BETWEEN 1 AND 255 THEN
-    CALL `postbox`.queue_note_unhandled(who, type, this, event, report IS NOT NULL, may_wait, steps_aside);
-  END IF;
-
-  -- The view queue_event shows both states as `retry`, and the time tells them apart.
-  UPDATE `postbox`.queue
-  SET state = IF(steps_aside, 'aside', 'suspect'),
-    retry_at = IF(steps_aside, '9999-06-01', utc_timestamp(6)),
-    last_outcome = 'unhandled',
-    error = CASE
-      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
-      ELSE coalesce(report, 'no running worker has a handler for this type')
-    END
-  WHERE consumer = who AND lane = this AND id = event;
-
-  IF steps_aside THEN
-    CALL `postbox`.queue_advance(who, this);
-  ELSE
-    UPDATE `postbox`.queue_lane
-    SET head = event, due_at = utc_timestamp(6) + INTERVAL 5 SECOND
-    WHERE consumer = who AND lane = this;
-  END IF;
-END;;
-
-CREATE PROCEDURE `postbox`.queue_returning(
-  who      varbinary(255),
-  types    longtext CHARACTER SET utf8mb4,
-  started  datetime(6),
-  OUT late longtext CHARACTER SET utf8mb4
-)
-READS SQL DATA
-BEGIN
-  DECLARE type text CHARACTER SET utf8mb4;
-  DECLARE unhandled CURSOR FOR
-    SELECT u.event_type
-    FROM `postbox`.queue_unhandled u
-    WHERE u.consumer = who AND (NOT u.is_reported OR u.aside_at < started);
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
-
-  SET late = '[]';
-
-  OPEN unhandled;
-  LOOP
-    FETCH unhandled INTO type;
-
-    IF types IS NULL OR json_contains(types, json_quote(type)) THEN
-      SET late = json_merge_preserve(late, json_quote(type));
-    END IF;
-  END LOOP;
-END;;
-
-CREATE PROCEDURE `postbox`.queue_return_lane(who varbinary(255), this binary(16), late longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE first_id bigint;
-
-  SELECT min(e.id) INTO first_id
-  FROM `postbox`.queue e FORCE INDEX (queue_state)
-  WHERE e.consumer = who AND e.state = 'aside' AND e.lane = this AND json_contains(late, json_quote(e.event_type));
-
-  IF first_id IS NOT NULL THEN
-    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
-    SET e.state = 'suspect', e.retry_at = NULL, e.last_outcome = NULL, e.error = NULL
-    WHERE e.consumer = who AND e.state = 'aside' AND e.lane = this AND json_contains(late, json_quote(e.event_type));
-
-    -- MySQL assigns from left to right, so `head` must come last.
-    INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
-    VALUES (who, this, first_id, utc_timestamp(6))
-    ON DUPLICATE KEY UPDATE due_at = IF(first_id < head, utc_timestamp(6), due_at), head = least(head, first_id);
-  END IF;
-END;;
 
 CREATE PROCEDURE `postbox`.queue_return(who varbinary(255), late longtext CHARACTER SET utf8mb4, max int)
 MODIFIES SQL DATA
@@ -2907,728 +1533,6 @@ BEGIN
   SET lacks_relay = coalesce(lacks_relay, TRUE);
 END;;
 
-CREATE PROCEDURE `postbox`.queue_has_joined_late(who varbinary(255), OUT is_late boolean)
-READS SQL DATA
-BEGIN
-  DECLARE declared_at datetime(6);
-
-  -- A command or a migration has chosen where its consumer starts.
-  SELECT timestampadd(MICROSECOND, min(d.first_us), '1970-01-01'), min(d.kind = 'worker') INTO declared_at, is_late
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who;
-
-  IF is_late AND declared_at > utc_timestamp(6) - INTERVAL 5 SECOND THEN
-    SELECT count(*) > 0 INTO is_late
-    FROM `postbox`.queue_consumer c
-    JOIN `postbox`.queue_receiver r ON r.consumer = c.consumer
-    WHERE c.consumer <> who
-      AND c.is_subscribed
-      AND r.received > 0
-      AND NOT EXISTS (SELECT 1 FROM `postbox`.queue_applied a WHERE a.consumer = who AND a.applied_at < declared_at)
-      AND NOT EXISTS (SELECT 1 FROM `postbox`.queue e WHERE e.consumer = who AND e.received_at < declared_at);
-  ELSE
-    SET is_late = FALSE;
-  END IF;
-END;;
-
-CREATE PROCEDURE `postbox`.queue_find_other_name(who varbinary(255), OUT other varbinary(255))
-READS SQL DATA
-BEGIN
-  SELECT min(stopped.consumer) INTO other
-  FROM (
-    SELECT c.consumer,
-      (SELECT timestampadd(MICROSECOND, min(d.first_us), '1970-01-01')
-       FROM `postbox`.queue_declaration d
-       WHERE d.consumer IN (who, c.consumer)
-       GROUP BY d.consumer
-       ORDER BY 1 DESC
-       LIMIT 1) AS newer
-    FROM `postbox`.queue_consumer own
-    JOIN `postbox`.queue_consumer c ON c.consumer <> own.consumer
-    WHERE own.consumer = who
-      AND c.is_subscribed
-      AND c.renamed_to IS NULL
-      AND json_contains(coalesce(c.event_types, '[]'), coalesce(own.event_types, '[]'))
-      AND json_contains(coalesce(own.event_types, '[]'), coalesce(c.event_types, '[]'))
-      AND NOT EXISTS (
-        SELECT 1
-        FROM `postbox`.queue_worker w
-        WHERE w.consumer = c.consumer AND w.seen_at > utc_timestamp(6) - INTERVAL 5 SECOND)
-  ) stopped
-  WHERE stopped.newer > utc_timestamp(6) - INTERVAL 1 DAY
-    AND EXISTS (SELECT 1 FROM `postbox`.queue_applied a WHERE a.consumer = who AND a.applied_at < stopped.newer)
-      <> EXISTS (SELECT 1 FROM `postbox`.queue_applied a WHERE a.consumer = stopped.consumer AND a.applied_at < stopped.newer);
-END;;
-
-CREATE PROCEDURE `postbox`.queue_mistakes(
-  who        varbinary(255),
-  caller     binary(16),
-  is_first   boolean,
-  INOUT list longtext CHARACTER SET utf8mb4
-)
-READS SQL DATA
-checking: BEGIN
-  DECLARE name, other_name, quoted, message text CHARACTER SET utf8mb4;
-  DECLARE other varbinary(255);
-  DECLARE running_since datetime(6);
-  DECLARE is_late, lacks_relay boolean DEFAULT FALSE;
-
-  -- A configuration file names the source of a consumer that has not subscribed.
-  SELECT max(w.started_at) INTO running_since
-  FROM `postbox`.queue_consumer c
-  JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-  WHERE c.consumer = who AND c.is_subscribed AND c.renamed_to IS NULL;
-
-  IF running_since IS NULL THEN
-    LEAVE checking;
-  END IF;
-
-  CALL `postbox`.queue_quote(who, name);
-
-  IF is_first THEN
-    CALL `postbox`.queue_has_joined_late(who, is_late);
-  END IF;
-
-  IF is_late THEN
-    SET message = concat(
-      'consumer ', name, ' is new, and lacks the events that other consumers have already received; hint: if it had ',
-      'another name, both names now apply each event, until you run `postbox consumers rename OLD ', name, '`; only if ',
-      'it is new and needs those events, run `postbox consumers backfill ', name, ' --since 7d`'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'joined', 'subject', '', 'text', message));
-  END IF;
-
-  -- The relay and the other workers of a deploy start at about the same time as this worker.
-  IF running_since > utc_timestamp(6) - INTERVAL 4 SECOND THEN
-    LEAVE checking;
-  END IF;
-
-  -- A relay or a receiver that has this consumer in its configuration renews a declaration.
-  IF NOT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who
-      AND d.kind IN ('file', 'option')
-      AND d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
-  ) THEN
-    CALL `postbox`.queue_lacks_relay(lacks_relay);
-  END IF;
-
-  IF lacks_relay THEN
-    SET message = concat(
-      'no relay runs, so consumer ', name, ' gets no new events; hint: start this program with `postbox run -- COMMAND`, ',
-      'or run `postbox relay` beside it'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'no_relay', 'subject', '', 'text', message));
-  END IF;
-
-  CALL `postbox`.queue_find_other_name(who, other);
-
-  IF other IS NOT NULL THEN
-    SET other_name = other;
-    CALL `postbox`.queue_quote(other_name, quoted);
-
-    SET message = concat(
-      'consumer ', quoted, ' has the same event types as ', name, ', and has stopped; it still collects events, and would ',
-      'apply them too; hint: if it is another program, start it again; only if ', name, ' has replaced it, run ',
-      '`postbox consumers rename ', quoted, ' ', name, '`'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'renamed', 'subject', other_name, 'text', message));
-  END IF;
-END;;
-
-CREATE PROCEDURE `postbox`.expect_consumers()
-MODIFIES SQL DATA
-BEGIN
-  INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('setup', 1, '', 1, utc_timestamp())
-  ON DUPLICATE KEY UPDATE version = version;
-END;;
-
-CREATE PROCEDURE `postbox`.queue_warnings(
-  who      varbinary(255),
-  types    longtext CHARACTER SET utf8mb4,
-  late     longtext CHARACTER SET utf8mb4,
-  OUT list longtext CHARACTER SET utf8mb4
-)
-READS SQL DATA
-BEGIN
-  DECLARE name, type, quoted, code, message text CHARACTER SET utf8mb4;
-  DECLARE exact varbinary(1020);
-  DECLARE has_aside boolean;
-  DECLARE size, place int DEFAULT 0;
-  DECLARE unhandled CURSOR FOR
-    SELECT u.event_type, u.aside_at IS NOT NULL
-    FROM `postbox`.queue_unhandled u
-    WHERE u.consumer = who AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
-    ORDER BY u.event_type
-    LIMIT 100;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET type = NULL;
-
-  SET list = '[]';
-  CALL `postbox`.queue_quote(who, name);
-
-  -- No index has the types, so this counts the events of all.
-  SELECT count(*) INTO size
-  FROM (
-    SELECT 1
-    FROM `postbox`.queue e FORCE INDEX (queue_state)
-    WHERE e.consumer = who AND e.state = 'aside'
-    LIMIT 1000
-  ) counted;
-
-  OPEN unhandled;
-  listing: LOOP
-    FETCH unhandled INTO type, has_aside;
-
-    IF type IS NULL THEN
-      LEAVE listing;
-    END IF;
-
-    CALL `postbox`.queue_quote(type, quoted);
-
-    IF json_contains(late, json_quote(type)) THEN
-      SET code = IF(has_aside, 'late', NULL);
-      SET message = concat(
-        'consumer ', name, ' now gets the events of the type ', quoted, ' that had stepped aside; they are late, so ',
-        'newer events of their aggregates may have come first'
-      );
-    ELSEIF NOT has_aside THEN
-      SET code = 'unhandled';
-      SET message = concat(
-        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events wait, and step ',
-        'aside after five minutes; hint: start a worker that has the handler'
-      );
-    ELSE
-      SET code = IF(size > 0, 'aside', NULL);
-      SET message = concat(
-        'no running worker of consumer ', name, ' has a handler for the type ', quoted, ', so its events have stepped ',
-        'aside (at least ', size, ', with those of other types); hint: they return when a worker with the handler starts; ',
-        'if the handler is gone for good, run `postbox consumers remove ', name, ' --type ', quoted, '`'
-      );
-    END IF;
-
-    IF code IS NOT NULL THEN
-      SET list = json_merge_preserve(list, json_object('code', code, 'subject', type, 'text', message));
-    END IF;
-  END LOOP;
-  CLOSE unhandled;
-
-  -- A rename marks the events that it has moved as ignored by the old name.
-  SELECT IF(c.renamed_to IS NULL, coalesce(types, c.event_types), NULL) INTO types
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who;
-
-  WHILE place < json_length(types) DO
-    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
-      place = place + 1;
-    SET exact = left(type, 255);
-
-    -- By default, the outbox keeps an event for seven days.
-    SELECT count(*) INTO size
-    FROM (
-      SELECT 1
-      FROM `postbox`.queue_ignored i FORCE INDEX (queue_ignored_type)
-      WHERE i.consumer = who AND i.event_type = exact AND i.ignored_at > utc_timestamp(6) - INTERVAL 7 DAY
-      LIMIT 1000
-    ) counted;
-
-    IF size > 0 THEN
-      CALL `postbox`.queue_quote(type, quoted);
-
-      SET message = concat(
-        'consumer ', name, ' has ignored events of the type ', quoted, ' before that type was declared (at least ', size,
-        '); hint: to deliver them, run `postbox consumers backfill ', name, ' --ignored`; if another service has ',
-        'published them, see `postbox check`'
-      );
-      SET list = json_merge_preserve(list, json_object('code', 'ignored', 'subject', type, 'text', message));
-    END IF;
-  END WHILE;
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.declare_consumer;;
-CREATE PROCEDURE `postbox`.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-declaring: BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE caller binary(16);
-  DECLARE listed, item longtext CHARACTER SET utf8mb4;
-  DECLARE is_renamed, is_listed, blocks boolean;
-  DECLARE place int DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  CALL `postbox`.queue_check_options(given);
-
-  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
-    listed = json_extract(given, '$.event_types');
-  SET listed = nullif(listed, 'null');
-
-  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
-  WHERE c.consumer = who;
-
-  -- An old replica must still start. It gets no events.
-  IF is_renamed THEN
-    LEAVE declaring;
-  ELSEIF NOT is_listed THEN
-    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
-    CALL `postbox`.subscribe(name);
-  END IF;
-
-  -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
-  IF json_contains_path(given, 'one', '$.dead_blocks') THEN
-    SET blocks = json_contains(given, 'true', '$.dead_blocks');
-  ELSEIF caller IS NOT NULL THEN
-    -- A relay resets the settings that only stopped workers have asked for. This one cannot wait for a relay, because no
-    -- retry makes up for an event that has overtaken a dead one.
-    SELECT nullif(min(d.kind = 'worker' AND d.live_until_us <= now_us AND w.id IS NULL), FALSE) INTO blocks
-    FROM `postbox`.queue_declaration d
-    LEFT JOIN `postbox`.queue_worker w
-      ON w.consumer = d.consumer AND w.id = d.declarer AND w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
-    WHERE d.consumer = who AND json_contains(d.options, '{"dead_blocks": false}');
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
-    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
-    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
-    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
-    c.dead_blocks = coalesce(blocks, c.dead_blocks)
-  WHERE c.consumer = who;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  REPLACE INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
-    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
-  );
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
-  WHERE c.consumer = who;
-
-  WHILE place < json_length(listed) DO
-    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
-    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
-      place = place + 1;
-
-    UPDATE `postbox`.queue_consumer c
-    SET c.event_types = json_merge_preserve(c.event_types, item)
-    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
-  END WHILE;
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.queue_heartbeat;;
-CREATE PROCEDURE `postbox`.queue_heartbeat(
-  who     varbinary(255),
-  caller  binary(16),
-  label   text CHARACTER SET utf8mb4,
-  slots   int,
-  holding mediumtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE is_stale boolean;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at)
-  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6))
-  ON DUPLICATE KEY UPDATE concurrency = slots, held = holding, seen_at = utc_timestamp(6);
-
-  SELECT count(*) INTO is_stale
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who AND d.declarer = caller AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
-  FOR UPDATE SKIP LOCKED;
-
-  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
-  IF is_stale THEN
-    UPDATE `postbox`.queue_declaration
-    SET live_until_us = now_us
-    WHERE consumer = who AND declarer = caller;
-  END IF;
-
-  DELETE FROM `postbox`.queue_worker
-  WHERE consumer = who AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR;
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.queue_lease_due;;
-CREATE PROCEDURE `postbox`.queue_lease_due(
-  name         varbinary(255),
-  taker        binary(16),
-  slots        int,                            -- the number of handlers that the worker can start at once
-  max          int,
-  batch        int,                            -- the most events in one lease
-  term_ms      bigint,                         -- the duration of a lease
-  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_lane()
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, this binary(16);
-  DECLARE taken, room, size int DEFAULT 0;
-  DECLARE start, bytes bigint DEFAULT 0;
-  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
-  DECLARE has_trial, trial, is_abandoned, is_last boolean DEFAULT FALSE;
-  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  CALL `postbox`.queue_prepare_worker(name, taker, types, late);
-
-  IF late <> '[]' AND max > 0 THEN
-    CALL `postbox`.queue_return(name, late, max);
-  END IF;
-
-  SELECT count(*) > 0 INTO has_trial
-  FROM `postbox`.queue_lease s
-  WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE;
-
-  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
-    SET lease_id = unhex(replace(uuid(), '-', '')),
-      room = batch,
-      size = 0,
-      trial = FALSE;
-
-    -- Fill one lease from the lanes that have been due for longest.
-    WHILE room > 0 AND NOT is_last DO
-      SELECT l.lane, l.head, l.due_at, e.last_outcome <=> 'abandoned' INTO this, start, due_from, is_abandoned
-      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-      WHERE l.consumer = name AND l.due_at BETWEEN due_from AND utc_timestamp(6)
-        AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
-        AND (others = '[]' OR json_contains(others, json_quote(e.event_type)) IS NOT TRUE)
-      ORDER BY l.due_at
-      LIMIT 1;
-
-      -- A trial needs a free slot, and the worker takes nothing else until it has one.
-      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
-
-      IF NOT is_last THEN
-        SET trial = is_abandoned AND size = 0;
-        CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
-      END IF;
-    END WHILE;
-
-    IF size > 0 THEN
-      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
-      VALUES (
-        lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND
-      );
-
-      SET taken = taken + 1,
-        has_trial = has_trial OR trial;
-    END IF;
-  END WHILE;
-
-  -- Retention runs about once per 500 events or calls, and so needs no scheduler.
-  IF rand() * 500 < taken * batch + 1 THEN
-    CALL `postbox`.queue_expire(name);
-  END IF;
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.end_lease;;
-CREATE PROCEDURE `postbox`.end_lease(
-  lease   varchar(37) CHARACTER SET utf8mb4,
-  outcome varbinary(10),
-  reason  longtext CHARACTER SET utf8mb4,
-  seconds double
-)
-MODIFIES SQL DATA
-SQL SECURITY INVOKER
-ending: BEGIN
-  -- Without autocommit, MySQL opens a transaction for a stored function in the arguments of a CALL.
-  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  DECLARE holder bigint unsigned;
-  DECLARE tries int DEFAULT 0;
-  DECLARE CONTINUE HANDLER FOR 1094 BEGIN END;  -- the connection ended just before the KILL
-
-  IF (
-    outcome IN ('failed', 'deferred', 'dead', 'unhandled', 'ended') AND seconds BETWEEN 0 AND 2592000
-  ) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the outcome is unknown, or seconds is not 0 to 2592000 (30 days)';
-  END IF;
-
-  -- Wait for one second before the KILL, and two more for the rollback.
-  WHILE tries < 60 DO
-    CALL `postbox`.queue_try_end(lease_id, outcome, reason, seconds, holder);
-
-    IF holder IS NULL THEN
-      LEAVE ending;
-    ELSEIF tries = 20 AND holder NOT IN (0, connection_id()) THEN
-      KILL holder;
-    END IF;
-
-    DO sleep(0.05);
-    SET tries = tries + 1;
-  END WHILE;
-
-  SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205,
-    MESSAGE_TEXT = 'another transaction still holds the lease';
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.queue_close;;
-CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE this binary(16);
-  DECLARE size, first_id, last_id, tries, backoff, backoff_max bigint;
-  DECLARE trial boolean;
-  DECLARE dead varbinary(9);
-  DECLARE due datetime(6);
-  DECLARE reason, listed, others mediumtext CHARACTER SET utf8mb4;
-
-  -- A new search for each lane would pass the index entries of all those that are already released.
-  DECLARE leased CURSOR FOR
-    SELECT l.lane, l.head, l.last
-    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_lease)
-    WHERE l.lease = lease_id;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  SELECT c.attempts_max, c.backoff_ms, c.backoff_max_ms, IF(c.dead_blocks, 'dead', 'skipped'), c.event_types
-  INTO tries, backoff, backoff_max, dead, listed
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
-
-  SELECT s.events, s.is_trial, s.retry_at, s.error INTO size, trial, due, reason
-  FROM `postbox`.queue_lease s
-  WHERE s.id = lease_id;
-
-  OPEN leased;
-  lanes: LOOP
-    FETCH leased INTO this, first_id, last_id;
-
-    IF this IS NULL THEN
-      LEAVE lanes;
-
-    ELSEIF verdict = 'released' THEN
-      -- The events stay as they are.
-      BEGIN END;
-
-    ELSEIF verdict = 'deferred' THEN
-      -- The rest of the lane waits behind its first event.
-      UPDATE `postbox`.queue
-      SET retry_at = due, error = coalesce(reason, 'the handler deferred the event'), last_outcome = NULL
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-    ELSEIF verdict = 'ended' THEN
-      -- Any event of the lease may have left writes, so none of them runs again without an operator.
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = dead,
-        attempts = attempts + 1,
-        last_outcome = NULL,
-        error = concat(
-          'the handler ended its own transaction, so some of its writes may have stayed: ',
-          coalesce(reason, 'the worker stopped before the handler returned'),
-          '; hint: remove the commit, rollback or DDL statement, and check those writes before you retry the event'
-        )
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-
-    ELSEIF size > 1 OR verdict = 'abandoned' AND NOT trial THEN
-      -- It is unknown which event caused the failure, so no attempt is used. Each event runs alone next time.
-      UPDATE `postbox`.queue FORCE INDEX (PRIMARY)
-      SET state = 'suspect', last_outcome = IF(size = 1, verdict, NULL)
-      WHERE consumer = name AND lane = this AND id BETWEEN first_id AND last_id AND state IN ('new', 'suspect');
-
-    ELSEIF verdict = 'unhandled' AND listed IS NOT NULL THEN
-      CALL `postbox`.queue_advance(name, this);
-      CALL `postbox`.queue_pass_over(name, this, first_id, coalesce(reason, 'no handler'), others);
-      ITERATE lanes;
-
-    ELSE
-      -- The event failed alone, and uses an attempt. MySQL assigns from left to right, so `attempts` must come last.
-      UPDATE `postbox`.queue
-      SET error = coalesce(reason, 'the worker neither completed nor failed the event, and may have crashed'),
-        retry_at = utc_timestamp(6)
-          + INTERVAL round(least(backoff * pow(2, least(attempts, 40)), backoff_max)) * 1000 MICROSECOND,
-        state = IF(verdict <> 'dead' AND attempts + 1 < tries, 'suspect', dead),
-        last_outcome = IF(verdict = 'abandoned', verdict, NULL),
-        attempts = attempts + 1
-      WHERE consumer = name AND lane = this AND id = first_id;
-
-      CALL `postbox`.queue_count(name, 1, 0);
-    END IF;
-
-    CALL `postbox`.queue_advance(name, this);
-  END LOOP;
-  CLOSE leased;
-
-  IF verdict = 'ended' THEN
-    CALL `postbox`.queue_count(name, 1, 0);
-  END IF;
-
-  DELETE FROM `postbox`.queue_lease
-  WHERE id = lease_id;
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.queue_settle;;
-CREATE PROCEDURE `postbox`.queue_settle(name varbinary(255))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE types, late longtext CHARACTER SET utf8mb4;
-
-  CALL `postbox`.queue_sweep(name, NULL, '{}');
-  CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
-  CALL `postbox`.queue_return(name, late, 100);
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.dispatch_leases;;
-CREATE PROCEDURE `postbox`.dispatch_leases(
-  consumer    varchar(256) CHARACTER SET utf8mb4,
-  worker      varchar(37) CHARACTER SET utf8mb4,
-  name        text CHARACTER SET utf8mb4,
-  concurrency int,
-  held        mediumtext CHARACTER SET utf8mb4,
-  max         int,
-  batch       int,
-  report      mediumtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who varbinary(1024) DEFAULT consumer;
-  DECLARE caller binary(16) DEFAULT `postbox`.id_of(worker);
-  DECLARE picked longtext CHARACTER SET utf8mb4 DEFAULT '';
-  DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE types, late, notices longtext CHARACTER SET utf8mb4;
-  DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, drained boolean DEFAULT FALSE;
-
-  IF (
-    max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
-    AND json_valid(held) AND json_valid(report)
-  ) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held and report JSON objects';
-  END IF;
-
-  CALL `postbox`.queue_begin();
-  BEGIN
-    DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;
-
-    CALL `postbox`.queue_lock(who);
-    CALL `postbox`.queue_finish(caller, json_extract(report, '$.done'));
-
-    SELECT c.lease_ms, c.is_paused, c.refuses_commit OR json_contains(report, '{"strict": true}'),
-      w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
-      w.id IS NULL OR w.revision <> c.revision,
-      to_seconds(w.seen_at) DIV 5 < to_seconds(utc_timestamp(6)) DIV 5
-    INTO term_ms, paused, refuses, is_fresh, revised, is_time
-    FROM `postbox`.queue_consumer c
-    LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-    WHERE c.consumer = who;
-
-    -- A worker that ends when the queue is empty would never have run for five minutes.
-    IF is_fresh IS NULL AND NOT json_contains(report, '{"until_empty": true}') THEN
-      CALL `postbox`.queue_skip_downtime(who);
-    END IF;
-
-    -- A busy worker calls many times a second. About one call per second stores a heartbeat and compares `held`.
-    IF max > 0 AND is_fresh THEN
-      CALL `postbox`.queue_sweep(who, NULL, '{}');
-    ELSE
-      CALL `postbox`.queue_heartbeat(who, caller, name, concurrency, held);
-      CALL `postbox`.queue_sweep(who, caller, held);
-    END IF;
-
-    IF NOT paused THEN
-      CALL `postbox`.queue_lease_due(who, caller, concurrency - json_length(held), max, batch, term_ms, picked);
-    END IF;
-
-    -- A change to the declarations can make events return in this call, and its reply must say so.
-    SET must_warn = revised OR is_time AND NOT is_fresh,
-      may_end = json_contains(report, '{"until_empty": true}') AND picked = '' AND json_length(held) = 0;
-
-    IF must_warn OR may_end THEN
-      CALL `postbox`.queue_prepare_worker(who, caller, types, late);
-    END IF;
-
-    COMMIT;
-
-    CALL `postbox`.queue_find_lost(json_extract(report, '$.with_transaction'), TRUE, lost);
-    CALL `postbox`.queue_find_lost(json_extract(report, '$.without_transaction'), FALSE, lost);
-
-    -- The reply has its own transaction, because a slow client must not hold the lock.
-    CALL `postbox`.queue_begin();
-
-    IF must_warn THEN
-      CALL `postbox`.queue_warnings(who, types, late, notices);
-      CALL `postbox`.queue_mistakes(who, caller, is_fresh IS NULL, notices);
-    END IF;
-
-    IF may_end THEN
-      SELECT paused
-        OR late = '[]'
-        AND (
-          SELECT l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
-          FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-          WHERE l.consumer = who AND l.due_at IS NOT NULL
-          ORDER BY l.due_at
-          LIMIT 1
-        ) IS NOT TRUE
-        AND NOT EXISTS (
-          SELECT 1
-          FROM `postbox`.queue_lease s
-          WHERE s.consumer = who
-            AND (
-              s.state <> 'open'
-              OR s.outcome IS NOT NULL
-              OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
-            )
-        )
-      INTO drained;
-    END IF;
-
-    -- The stored heartbeat can be 900 ms older than this call.
-    SET summary = concat(
-      '{"lost": ', lost,
-      ', "is_drained": ', IF(drained, 'true', 'false'),
-      ', "lease_ms": ', greatest(term_ms, 3000) - 900,
-      coalesce(concat(', "warnings": ', notices), ''), '}'
-    );
-
-    SELECT IF(p.n = 1, NULL, `postbox`.queue_uuid(s.id)) AS lease,
-      IF(p.n = 1, NULL, `postbox`.queue_uuid(e.event_id)) AS event_id,
-      e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
-      e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
-      refuses AS refuses_commit,
-      IF(p.n = 1, summary, NULL) AS status
-    FROM JSON_TABLE(
-      concat('[["", 0]', picked, ']'),
-      '$[*]' COLUMNS (n FOR ORDINALITY, lane char(32) PATH '$[0]', id bigint PATH '$[1]')
-    ) p
-    LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = who AND e.lane = unhex(p.lane) AND e.id = p.id
-    LEFT JOIN `postbox`.queue_lane l FORCE INDEX (PRIMARY) ON l.consumer = who AND l.lane = e.lane
-    LEFT JOIN `postbox`.queue_lease s ON s.id = l.lease AND s.worker = caller
-    WHERE p.n = 1 OR s.id IS NOT NULL
-    ORDER BY p.n;
-
-    COMMIT;
-  END;
-END;;
-
-DROP PROCEDURE IF EXISTS `postbox`.queue_lease_run;;
-CREATE PROCEDURE `postbox`.queue_lease_run(
-  name         varbinary(255),
-  this         binary(16),
-  start        bigint,
-  lease_id     binary(16),
-  INOUT room   int,
-  INOUT size   int,
-  INOUT bytes  bigint,
-  INOUT picked longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-
-  CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
-  CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
-
-  -- take() would choose this lane again.
-  IF others <> '[]' THEN
-    CALL `postbox`.queue_advance(name, this);
-    SET room = 0;
-  END IF;
-END;;
 
 DELIMITER ;
 
@@ -3665,11 +1569,8 @@ INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, appli
   VALUES ('queue', 7, '663fd136d090a613', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- compatible-from: 1
--- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
--- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. A stream records an ignored event once. An event keeps its recent failures, and
--- who has discarded it. The routines in removed.sql become stubs.
+-- checksum: af67dabbde4371c4
+-- New types, new consumers, rates, and an event's recent failures.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -3699,7 +1600,6 @@ ALTER TABLE `postbox`.queue
 
 SET lock_wait_timeout = @postbox_lock_wait;
 
--- One row for each type whose latest attempts have all failed; see outages.sql.
 CREATE TABLE `postbox`.queue_outage (
   consumer   varbinary(255)  NOT NULL,
   event_type varbinary(1020) NOT NULL,  -- its first 255 characters
@@ -3766,42 +1666,13 @@ BEGIN
     CALL `postbox`.queue_wants_all(who, TRUE, is_wanted);
   END IF;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_is_new_type(type longblob, OUT is_new boolean)
 READS SQL DATA
 SELECT count(*) > 0 INTO is_new
 FROM `postbox`.queue_type t
 WHERE t.event_type = type AND t.first_at > utc_timestamp(6) - INTERVAL 1 HOUR;;
-CREATE PROCEDURE `postbox`.queue_drop_type(who varbinary(255), type varbinary(1020))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE events_max int DEFAULT 2000;
-  DECLARE dropped int;
-  DECLARE has_more boolean;
 
-  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-  SELECT who, e.event_id, type, utc_timestamp(6)
-  FROM `postbox`.queue e FORCE INDEX (queue_state)
-  WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NULL AND CAST(e.event_type AS binary) = type
-  ORDER BY e.lane, e.aggregate_seq, e.id
-  LIMIT events_max;
-
-  DELETE FROM `postbox`.queue
-  WHERE consumer = who AND state = 'aside' AND retry_at IS NULL AND CAST(event_type AS binary) = type
-  ORDER BY lane, aggregate_seq, id
-  LIMIT events_max;
-  SET dropped = row_count();
-
-  CALL `postbox`.queue_count(who, 0, dropped);
-
-  SELECT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue e FORCE INDEX (queue_state)
-    WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = type)
-  INTO has_more;
-
-  DELETE FROM `postbox`.queue_unhandled
-  WHERE consumer = who AND event_type = type AND NOT has_more;
-END;;
 CREATE PROCEDURE `postbox`.queue_drop_kept(who varbinary(255))
 MODIFIES SQL DATA
 BEGIN
@@ -3824,6 +1695,7 @@ BEGIN
     END IF;
   END LOOP;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_topic_pattern(who varbinary(255), OUT pattern longtext CHARACTER SET utf8mb4)
 READS SQL DATA
 BEGIN
@@ -3853,6 +1725,7 @@ BEGIN
     END WHILE;
   END LOOP;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_latest_option(
   who       varbinary(255),
   path      varchar(20) CHARACTER SET utf8mb4,
@@ -3866,6 +1739,7 @@ SET value = (
   ORDER BY d.declared_us DESC
   LIMIT 1
 );;
+
 CREATE PROCEDURE `postbox`.queue_policy(
   lease_id        binary(16),
   OUT tries       bigint,
@@ -3883,6 +1757,7 @@ FROM `postbox`.queue_lease s
 STRAIGHT_JOIN `postbox`.queue_consumer c ON c.consumer = s.consumer
 LEFT JOIN `postbox`.queue_declaration d ON d.consumer = s.consumer AND d.declarer = s.worker
 WHERE s.id = lease_id;;
+
 CREATE PROCEDURE `postbox`.queue_frozen(
   who        varbinary(1024),
   margin_s   int,
@@ -3902,7 +1777,7 @@ FROM (
     AND s.state = 'open' AND s.started_by IS NULL AND s.outcome IS NULL
   LIMIT 25
 ) frozen;;
-DROP PROCEDURE IF EXISTS `postbox`.end_lease;;
+
 CREATE PROCEDURE `postbox`.end_lease(
   lease   varchar(37) CHARACTER SET utf8mb4,
   outcome varbinary(10),
@@ -3941,6 +1816,7 @@ ending: BEGIN
   SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1205,
     MESSAGE_TEXT = 'another transaction still holds the lease';
 END;;
+
 CREATE PROCEDURE `postbox`.end_frozen(consumer varchar(256) CHARACTER SET utf8mb4)
 MODIFIES SQL DATA
 SQL SECURITY INVOKER
@@ -3958,6 +1834,7 @@ BEGIN
     CALL `postbox`.queue_kill(holder);
   END WHILE;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_note_refusal(lease_id binary(16))
 MODIFIES SQL DATA
 BEGIN
@@ -3991,6 +1868,7 @@ BEGIN
     COMMIT;
   END;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_find_takers(
   who             varbinary(255),
   type            longtext CHARACTER SET utf8mb4,
@@ -4009,46 +1887,7 @@ LEFT JOIN `postbox`.queue_declaration d ON d.consumer = w.consumer AND d.declare
 WHERE w.consumer = who
   AND w.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND
   AND (w.event_types IS NULL OR json_contains(w.event_types, json_quote(type)));;
-CREATE PROCEDURE `postbox`.queue_may_rest(
-  who       varbinary(255),
-  type      longtext CHARACTER SET utf8mb4,
-  version   int,
-  this      binary(16),
-  OUT rests boolean
-)
-READS SQL DATA
-BEGIN
-  DECLARE gets_type, has_handler, has_taker, is_wanted boolean;
-  DECLARE exact varbinary(1020) DEFAULT left(type, 255);
 
-  CALL `postbox`.queue_find_takers(who, type, version, gets_type, has_handler, has_taker);
-  CALL `postbox`.queue_wants(who, type, is_wanted);
-
-  SELECT (type IS NOT NULL AND is_wanted AND NOT has_taker AND (has_handler OR count(*) > 0)) IS TRUE INTO rests
-  FROM `postbox`.queue_unhandled u
-  STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = u.consumer AND e.lane = u.lane AND e.id = u.id
-  WHERE u.consumer = who AND u.event_type = exact AND u.lane <> this AND u.since > utc_timestamp(6) - INTERVAL 5 MINUTE
-    AND e.state = 'suspect' AND e.last_outcome = 'unhandled';
-END;;
-CREATE PROCEDURE `postbox`.queue_next_resting(
-  who            varbinary(255),
-  INOUT rests_at datetime(6),
-  OUT this       binary(16),
-  OUT type       longtext CHARACTER SET utf8mb4,
-  OUT version    int
-)
-READS SQL DATA
-BEGIN
-  DECLARE start datetime(6) DEFAULT coalesce(rests_at, '8999-01-01');
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET rests_at = NULL;
-
-  SELECT l.due_at, l.lane, e.event_type, e.schema_version INTO rests_at, this, type, version
-  FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-  LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-  WHERE l.consumer = who AND l.due_at > start AND l.due_at < '9999-01-01'
-  ORDER BY l.due_at
-  LIMIT 1;
-END;;
 CREATE PROCEDURE `postbox`.queue_allowance(
   who             varbinary(255),
   rate            varchar(16) CHARACTER SET ascii,
@@ -4069,6 +1908,7 @@ BEGIN
 
   SET events = floor((now_us - from_us) / interval_us);
 END;;
+
 CREATE PROCEDURE `postbox`.queue_spend(who varbinary(255), events int, from_us bigint, interval_us double)
 MODIFIES SQL DATA
 BEGIN
@@ -4080,6 +1920,7 @@ BEGIN
     ON DUPLICATE KEY UPDATE paced_us = until_us;
   END IF;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_postpone(lease_id binary(16), event blob, INOUT seconds double)
 MODIFIES SQL DATA
 BEGIN
@@ -4113,7 +1954,7 @@ BEGIN
     COMMIT;
   END;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_note_unhandled;;
+
 CREATE PROCEDURE `postbox`.queue_note_unhandled(
   who             varbinary(255),
   type            varbinary(1020),
@@ -4154,109 +1995,7 @@ BEGIN
     WHERE consumer = who AND event_type = type;
   END IF;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_pass_over;;
-CREATE PROCEDURE `postbox`.queue_pass_over(
-  who          varbinary(255),
-  this         binary(16),
-  event        bigint,
-  report       mediumtext CHARACTER SET utf8mb4,
-  INOUT others longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-passing: BEGIN
-  DECLARE type longtext CHARACTER SET utf8mb4;
-  DECLARE event_uuid binary(16);
-  DECLARE version int;
-  DECLARE gets_type, has_handler, has_taker boolean;
-  DECLARE is_wanted, is_kept, may_wait, steps_aside, rests boolean DEFAULT FALSE;
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
 
-  SELECT e.event_id, e.event_type, e.schema_version,
-    coalesce(c.event_types, '[]') = '[]' OR json_contains(c.event_types, json_quote(e.event_type))
-  INTO event_uuid, type, version, may_wait
-  FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-  JOIN `postbox`.queue_consumer c ON c.consumer = e.consumer
-  WHERE e.consumer = who AND e.lane = this AND e.id = event;
-
-  CALL `postbox`.queue_find_takers(who, type, version, gets_type, has_handler, has_taker);
-
-  IF has_taker AND report IS NULL THEN
-    SET others = json_merge_preserve(others, json_quote(concat(version, ' ', type)));
-    LEAVE passing;
-  END IF;
-
-  CALL `postbox`.queue_wants(who, type, is_wanted);
-
-  IF NOT is_wanted THEN
-    CALL `postbox`.queue_is_new_type(type, is_kept);
-  END IF;
-
-  IF is_kept THEN
-    UPDATE `postbox`.queue
-    SET state = 'aside', retry_at = NULL, last_outcome = NULL, error = 'its type is new, so it is kept for a handler'
-    WHERE consumer = who AND lane = this AND id = event;
-
-    INSERT INTO `postbox`.queue_unhandled (consumer, event_type, since, aside_at)
-    VALUES (who, type, utc_timestamp(6), utc_timestamp(6))
-    ON DUPLICATE KEY UPDATE aside_at = coalesce(aside_at, utc_timestamp(6));
-
-    CALL `postbox`.queue_advance(who, this);
-    LEAVE passing;
-  END IF;
-
-  IF NOT is_wanted THEN
-    REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-    VALUES (who, event_uuid, left(type, 255), utc_timestamp(6));
-
-    DELETE FROM `postbox`.queue
-    WHERE consumer = who AND lane = this AND id = event;
-
-    CALL `postbox`.queue_advance(who, this);
-    CALL `postbox`.queue_count(who, 0, 1);
-    LEAVE passing;
-  END IF;
-
-  -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
-  IF NOT may_wait THEN
-    CALL `postbox`.queue_wants_all(who, FALSE, may_wait);
-  END IF;
-
-  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
-  IF NOT has_handler AND char_length(type) BETWEEN 1 AND 255 THEN
-    CALL `postbox`.queue_note_unhandled(who, type, this, event, report IS NOT NULL OR gets_type, may_wait, steps_aside);
-  END IF;
-
-  -- The view queue_event shows both states as `retry`, and the time tells them apart.
-  UPDATE `postbox`.queue
-  SET state = IF(steps_aside, 'aside', 'suspect'),
-    retry_at = IF(steps_aside, '9999-06-01', utc_timestamp(6)),
-    last_outcome = 'unhandled',
-    error = CASE
-      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
-      WHEN report IS NOT NULL THEN report
-      WHEN has_handler THEN concat('no running worker has a handler for version ', version, ' of this type')
-      ELSE 'no running worker has a handler for this type'
-    END
-  WHERE consumer = who AND lane = this AND id = event;
-
-  IF steps_aside THEN
-    CALL `postbox`.queue_advance(who, this);
-    LEAVE passing;
-  END IF;
-
-  CALL `postbox`.queue_may_rest(who, type, version, this, rests);
-
-  UPDATE `postbox`.queue_lane
-  SET head = event,
-    due_at = IF(
-      rests,
-      TIMESTAMP '9000-01-01 00:00:00'
-        + INTERVAL CAST(conv(left(sha2(concat(version, ' ', type), 256), 11), 16, 10) AS unsigned) MICROSECOND,
-      utc_timestamp(6) + INTERVAL 5 SECOND
-    )
-  WHERE consumer = who AND lane = this;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_returning;;
 CREATE PROCEDURE `postbox`.queue_returning(
   who      varbinary(255),
   types    longtext CHARACTER SET utf8mb4,
@@ -4290,43 +2029,7 @@ BEGIN
     END IF;
   END LOOP;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_return_lane;;
-CREATE PROCEDURE `postbox`.queue_return_lane(who varbinary(255), this binary(16), late longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE first_id bigint;
-  DECLARE has_late boolean;
 
-  SELECT min(IF(e.last_outcome <=> 'overtaken', NULL, e.id)), max(e.last_outcome <=> 'overtaken') INTO first_id, has_late
-  FROM `postbox`.queue e FORCE INDEX (queue_state)
-  WHERE e.consumer = who AND e.state = 'aside' AND e.lane = this AND json_contains(late, json_quote(e.event_type));
-
-  IF has_late IS NOT NULL THEN
-    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
-    SET e.state = IF(e.last_outcome <=> 'overtaken', 'skipped', 'suspect'),
-      e.retry_at = NULL,
-      e.error = IF(e.last_outcome <=> 'overtaken', concat(
-        'the event is late, because its aggregate moved on while it had no handler; hint: retry it if ',
-        'the handler accepts that order, and discard it otherwise'
-      ), NULL),
-      e.last_outcome = nullif(e.last_outcome, 'unhandled')
-    WHERE e.consumer = who AND e.state = 'aside' AND e.lane = this AND json_contains(late, json_quote(e.event_type));
-  END IF;
-
-  IF first_id IS NOT NULL THEN
-    -- MySQL assigns from left to right, so `head` must come last.
-    INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
-    VALUES (who, this, first_id, utc_timestamp(6))
-    ON DUPLICATE KEY UPDATE due_at = IF(first_id < head, utc_timestamp(6), due_at), head = least(head, first_id);
-  END IF;
-
-  IF has_late THEN
-    INSERT INTO `postbox`.queue_counter (consumer, late_at)
-    VALUES (who, utc_timestamp(6))
-    ON DUPLICATE KEY UPDATE late_at = utc_timestamp(6);
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_settle;;
 CREATE PROCEDURE `postbox`.queue_settle(name varbinary(255))
 MODIFIES SQL DATA
 BEGIN
@@ -4338,7 +2041,7 @@ BEGIN
   CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
   CALL `postbox`.queue_return(name, late, 100);
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_predict_death;;
+
 CREATE PROCEDURE `postbox`.queue_predict_death(lease_id binary(16), verdict varbinary(9), INOUT is_dead boolean)
 READS SQL DATA
 BEGIN
@@ -4367,7 +2070,7 @@ BEGIN
 
   COMMIT;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_heartbeat;;
+
 CREATE PROCEDURE `postbox`.queue_heartbeat(
   who     varbinary(255),
   caller  binary(16),
@@ -4411,28 +2114,7 @@ BEGIN
   CALL `postbox`.queue_drop_kept(who);
   CALL `postbox`.queue_wake(who);
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.dispatch;;
-CREATE PROCEDURE `postbox`.dispatch(
-  consumer    varchar(256) CHARACTER SET utf8mb4,
-  worker      varchar(37) CHARACTER SET utf8mb4,
-  name        text CHARACTER SET utf8mb4,
-  concurrency int,
-  held        mediumtext CHARACTER SET utf8mb4,
-  max         int,
-  batch       int
-)
-MODIFIES SQL DATA
-SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-  MESSAGE_TEXT =
-    'dispatch was removed in postbox 0.7.0; hint: upgrade the library, and see "Upgrading from 0.6.0" in the changelog';;
-DROP PROCEDURE IF EXISTS `postbox`.queue_has_joined_late;;
-CREATE PROCEDURE `postbox`.queue_has_joined_late(who varbinary(255), OUT is_late boolean)
-READS SQL DATA
-SET is_late = FALSE;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_find_other_name;;
-CREATE PROCEDURE `postbox`.queue_find_other_name(who varbinary(255), OUT other varbinary(255))
-READS SQL DATA
-SET other = NULL;;
+
 
 DELIMITER ;
 
@@ -4523,6 +2205,7 @@ BEGIN
   CALL `postbox`.declare_consumer(name, given);
 END;;
 
+
 DELIMITER ;
 
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
@@ -4530,10 +2213,11 @@ CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, c
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
   VALUES ('queue', 8, 'af67dabbde4371c4', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
--- compatible-from: 1
+-- compatible-from: 8
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
 -- rebuilt. A run until empty waits for the stream. A worker claims its consumer, and ends the sessions of other users.
+-- Each state of a lane or an event has a name.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -4561,7 +2245,15 @@ ALTER TABLE `postbox`.queue
   ADD COLUMN published_at   datetime(6),
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT FALSE,
-  ADD COLUMN aggregate_lane binary(16);
+  ADD COLUMN aggregate_lane binary(16),
+  ADD COLUMN reason         varbinary(32);
+
+ALTER TABLE `postbox`.queue_lane
+  ADD COLUMN state           varbinary(9) NOT NULL DEFAULT 'scheduled',
+  ADD COLUMN missing_type    varbinary(1020),
+  ADD COLUMN missing_version int,
+  DROP KEY queue_lane_due,
+  ADD KEY queue_lane_due (consumer, due_at, missing_type, missing_version);
 
 ALTER TABLE `postbox`.queue_counter
   ADD COLUMN first_applied_at datetime(6),
@@ -4574,7 +2266,497 @@ ALTER TABLE `postbox`.queue_unhandled
 
 SET lock_wait_timeout = @postbox_lock_wait;
 
+CREATE SQL SECURITY INVOKER VIEW `postbox`.queue_wanted AS
+SELECT d.consumer, counted.with_replaced, (
+  max(json_contains(d.options, '{"event_types": null}'))
+  OR max(d.kind IN ('file', 'option') AND NOT json_contains_path(d.options, 'one', '$.event_types'))
+    AND NOT max(d.kind IN ('worker', 'sql') AND json_contains_path(d.options, 'one', '$.event_types'))
+) IS TRUE AS wants_all
+FROM `postbox`.queue_declaration d
+JOIN (SELECT TRUE AS with_replaced UNION ALL SELECT FALSE) counted ON counted.with_replaced OR d.replaced_us IS NULL
+GROUP BY d.consumer, counted.with_replaced;
+
 DELIMITER ;;
+
+CREATE PROCEDURE `postbox`.queue_is_dropped(name text CHARACTER SET utf8mb4, OUT is_dropped boolean)
+READS SQL DATA
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE CONTINUE HANDLER FOR 1049, 1146 BEGIN END;
+  DECLARE CONTINUE HANDLER FOR 1044, 1142 SET is_dropped = FALSE;
+
+  SELECT count(*) = 0 INTO is_dropped
+  FROM information_schema.schemata s
+  WHERE CAST(lower(s.schema_name) AS BINARY) = CAST(lower(name) AS BINARY);
+
+  -- The catalog omits both kinds of database. Only the error of a statement tells them apart.
+  SET @postbox_probe = concat('SELECT 1 FROM `', replace(name, '`', '``'), '`.postbox_probe');
+  PREPARE postbox_probe FROM @postbox_probe;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_claim(name text CHARACTER SET utf8mb4, caller_database text CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+SQL SECURITY INVOKER
+claiming: BEGIN
+  -- Whether case matters in a database's name depends on the server's settings.
+  DECLARE caller varbinary(256) DEFAULT lower(caller_database);
+  DECLARE claimed varbinary(1100) DEFAULT concat('consumer ', left(name, 255));
+  DECLARE owner_name, refusal text CHARACTER SET utf8mb4;
+  DECLARE is_covered, is_dropped boolean DEFAULT FALSE;
+
+  -- These names identify no application. Some providers create `defaultdb`.
+  IF caller IS NULL
+    OR caller = CAST(lower(database()) AS BINARY)
+    OR caller IN ('mysql', 'sys', 'information_schema', 'performance_schema', 'defaultdb')
+  THEN
+    LEAVE claiming;
+  END IF;
+
+  BEGIN
+    -- As in the relay, the table is created when it is first needed.
+    DECLARE EXIT HANDLER FOR 1146
+      CREATE TABLE IF NOT EXISTS `postbox`.ownership (
+        subject varbinary(1100) PRIMARY KEY,
+        owner   varbinary(256)  NOT NULL
+      ) ENGINE = InnoDB;
+
+    -- The reads lock, because a plain read would fix the snapshot of the caller's transaction.
+    SELECT count(*) > 0 INTO is_covered
+    FROM `postbox`.ownership o
+    WHERE o.subject = 'outbox'
+    LOCK IN SHARE MODE;
+  END;
+
+  IF is_covered AND EXISTS (
+    SELECT 1
+    FROM information_schema.routines r
+    WHERE r.routine_schema = database() AND r.routine_name = 'check_owner'
+  ) THEN
+    LEAVE claiming;
+  END IF;
+
+  INSERT INTO `postbox`.ownership (subject, owner)
+  VALUES (claimed, caller_database)
+  ON DUPLICATE KEY UPDATE owner = owner;
+
+  SELECT CONVERT(o.owner USING utf8mb4) INTO owner_name
+  FROM `postbox`.ownership o
+  WHERE o.subject = claimed
+  FOR UPDATE;
+
+  IF CAST(lower(owner_name) AS BINARY) = caller THEN
+    LEAVE claiming;
+  END IF;
+
+  CALL `postbox`.queue_is_dropped(owner_name, is_dropped);
+
+  IF NOT is_dropped THEN
+    -- A message has at most 128 characters on MySQL.
+    SET refusal = concat('the consumer belongs to database ', left(owner_name, 21),
+      '; hint: set another schema, or see "Upgrading from 0.7.0" in the changelog');
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = refusal;
+  END IF;
+
+  UPDATE `postbox`.ownership
+  SET owner = caller_database
+  WHERE subject = claimed;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_begin_inheritance(who varbinary(255))
+MODIFIES SQL DATA
+beginning: BEGIN
+  DECLARE own_ids_from bigint DEFAULT 100000000000;
+  DECLARE own_order longtext CHARACTER SET utf8mb4;
+  DECLARE declared_at datetime(6);
+  DECLARE newest bigint;
+
+  CALL `postbox`.queue_latest_option(who, '$.relay.order', own_order);
+
+  SELECT max((SELECT max(f.id) FROM `postbox`.queue_future f)) INTO newest
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND c.is_subscribed;
+
+  IF newest IS NULL OR own_order <=> '"sequence"' THEN
+    LEAVE beginning;
+  END IF;
+
+  -- Release 0.7.0 has numbered a consumer's events from 1.
+  UPDATE `postbox`.queue_receiver
+  SET last_id = last_id + own_ids_from
+  WHERE consumer = who AND last_id < own_ids_from;
+
+  IF row_count() > 0 THEN
+    UPDATE `postbox`.queue
+    SET id = id + own_ids_from
+    WHERE consumer = who;
+
+    UPDATE `postbox`.queue_lane
+    SET head = head + own_ids_from
+    WHERE consumer = who;
+  END IF;
+
+  SELECT coalesce(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL min(d.first_us) MICROSECOND, utc_timestamp(6)) INTO declared_at
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who;
+
+  INSERT INTO `postbox`.queue_unhandled (consumer, event_type, since, aside_at, inherit_through)
+  SELECT who, t.event_type, utc_timestamp(6), utc_timestamp(6), newest
+  FROM `postbox`.queue_type t
+  WHERE t.first_at > declared_at - INTERVAL 1 HOUR
+  ON DUPLICATE KEY UPDATE aside_at = coalesce(aside_at, utc_timestamp(6)), inherit_through = newest;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_inherit_events(
+  who         varbinary(255),
+  type        varbinary(1020),
+  through     bigint,      -- the highest id
+  last_lane   binary(16),
+  INOUT this  binary(16),
+  INOUT place bigint,
+  INOUT room  int
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE pattern, ids longtext CHARACTER SET utf8mb4;
+  DECLARE is_fresh, is_last, ordered boolean DEFAULT FALSE;
+  DECLARE inherited int DEFAULT 0;
+  DECLARE page CURSOR FOR
+    SELECT f.lane, f.id,
+      f.id <= through AND i.event_id IS NULL
+        AND (pattern IS NULL OR CONVERT(f.topic USING utf8mb4) COLLATE utf8mb4_bin REGEXP pattern)
+    FROM `postbox`.queue_future f FORCE INDEX (queue_future_lane)
+    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
+    WHERE f.event_type = type AND (f.lane = this AND f.id > place OR f.lane > this AND f.lane <= last_lane)
+    ORDER BY f.lane, f.id
+    LIMIT room;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_last = TRUE;
+
+  CALL `postbox`.queue_topic_pattern(who, pattern);
+
+  OPEN page;
+  FETCH page INTO this, place, is_fresh;
+
+  WHILE NOT is_last DO
+    SET room = room - 1,
+      inherited = inherited + is_fresh,
+      ids = concat_ws(',', ids, IF(is_fresh, place, NULL));
+
+    FETCH page INTO this, place, is_fresh;
+  END WHILE;
+  CLOSE page;
+
+  SET ids = concat('[', trim(LEADING ',' FROM coalesce(ids, '')), ']');
+
+  SELECT c.is_ordered INTO ordered
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who;
+
+  INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
+  SELECT f.event_id, who, utc_timestamp(), f.digest
+  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
+  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id;
+
+  INSERT INTO `postbox`.queue (
+    consumer, id, event_id, lane, aggregate_lane, state, reason, error, is_raw, received_at, aggregate_seq,
+    schema_version, topic, event_type, aggregate_type, aggregate_id, content_type, headers, payload, digest, published_at)
+  SELECT
+    who, f.id, f.event_id, IF(ordered, f.lane, f.event_id), IF(ordered, NULL, nullif(f.lane, f.event_id)),
+    'aside', 'new_type', 'its type is new, so it is kept for a handler', FALSE, utc_timestamp(6), f.aggregate_seq,
+    f.schema_version, f.topic, CONVERT(f.event_type USING utf8mb4), f.aggregate_type, f.aggregate_id, f.content_type,
+    f.headers, f.payload, f.digest, coalesce(f.published_at, f.stored_at)
+  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
+  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
+  WHERE f.headers IS NOT NULL;
+
+  -- An event without its content counts as ignored, so that its workers learn how to get it from the outbox.
+  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
+  SELECT who, f.event_id, f.event_type, utc_timestamp(6)
+  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
+  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
+  WHERE f.headers IS NULL;
+
+  UPDATE `postbox`.queue_receiver
+  SET received = received + inherited
+  WHERE consumer = who;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_inherit_page(
+  who             varbinary(255),
+  types           longtext CHARACTER SET utf8mb4,
+  OUT is_complete boolean
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE type varbinary(1020);
+  DECLARE this binary(16);
+  DECLARE through, place bigint;
+  DECLARE room int DEFAULT 2000;
+  DECLARE pending CURSOR FOR
+    SELECT u.event_type, u.inherit_through, coalesce(u.inherited_lane, unhex(repeat('0', 32))), coalesce(u.inherited_id, 0)
+    FROM `postbox`.queue_unhandled u
+    WHERE u.consumer = who AND u.inherit_through IS NOT NULL
+      AND (types IS NULL OR json_contains(types, json_quote(CONVERT(u.event_type USING utf8mb4))));
+  DECLARE EXIT HANDLER FOR NOT FOUND SET is_complete = TRUE;
+
+  SET is_complete = FALSE;
+
+  OPEN pending;
+  WHILE room > 0 DO
+    FETCH pending INTO type, through, this, place;
+    CALL `postbox`.queue_inherit_events(who, type, through, unhex(repeat('F', 32)), this, place, room);
+
+    UPDATE `postbox`.queue_unhandled
+    SET inherit_through = IF(room = 0, through, NULL),
+      inherited_lane = IF(room = 0, this, NULL),
+      inherited_id = IF(room = 0, place, NULL)
+    WHERE consumer = who AND event_type = type;
+  END WHILE;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_inherit_lane(who varbinary(255), this binary(16), through bigint, OUT has_inherited boolean)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE type varbinary(1020);
+  DECLARE highest, place bigint;
+  DECLARE room int;
+  DECLARE pending CURSOR FOR
+    SELECT u.event_type, least(u.inherit_through, through)
+    FROM `postbox`.queue_unhandled u
+    WHERE u.consumer = who AND u.inherit_through IS NOT NULL AND (
+      SELECT f.id
+      FROM `postbox`.queue_future f FORCE INDEX (queue_future_lane)
+      LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
+      WHERE f.event_type = u.event_type AND f.lane = this AND f.id <= least(u.inherit_through, through) AND i.event_id IS NULL
+      LIMIT 1) IS NOT NULL;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SET has_inherited = FALSE;
+
+  OPEN pending;
+  LOOP
+    FETCH pending INTO type, highest;
+
+    SET has_inherited = TRUE,
+      place = 0,
+      room = 2147483647;
+    CALL `postbox`.queue_inherit_events(who, type, highest, this, this, place, room);
+  END LOOP;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_pause(lease_id binary(16), seconds double, reason longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who varbinary(255);
+  DECLARE ends_at datetime(6) DEFAULT utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND;
+
+  SELECT max(s.consumer) INTO who
+  FROM `postbox`.queue_lease s
+  WHERE s.id = lease_id AND s.state = 'open' AND s.outcome IS NULL;
+
+  UPDATE `postbox`.queue_consumer
+  SET paused_until = ends_at, pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
+  WHERE consumer = who AND (paused_until < ends_at) IS NOT FALSE;
+END;;
+
+CREATE FUNCTION `postbox`.pause_consumer(
+  lease   varchar(37) CHARACTER SET utf8mb4,
+  seconds double,
+  reason  longtext CHARACTER SET utf8mb4
+)
+RETURNS boolean
+NOT DETERMINISTIC READS SQL DATA
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+
+  IF coalesce(seconds NOT BETWEEN 0 AND 2592000, TRUE) THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'seconds must be 0 to 2592000 (30 days)';
+  END IF;
+
+  CALL `postbox`.queue_pause(lease_id, seconds, reason);
+  RETURN `postbox`.defer(lease, 0, reason);
+END;;
+
+CREATE PROCEDURE `postbox`.queue_choose_order(who varbinary(255))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE chosen, source varbinary(16);
+  DECLARE place int DEFAULT 1;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  -- A file's sequence order is among the keys that only a relay reads.
+  WHILE chosen IS NULL AND place <= 3 DO
+    SET source = elt(place, 'file', 'sql', 'worker'),
+      place = place + 1;
+
+    SELECT coalesce(nullif(json_value(d.options, '$.order'), 'null'), nullif(json_value(d.options, '$.relay.order'), 'arrival'))
+    INTO chosen
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND d.kind = source AND (d.kind <> 'sql' OR json_contains_path(d.options, 'one', '$.order'))
+    ORDER BY d.declared_us DESC
+    LIMIT 1;
+  END WHILE;
+
+  UPDATE `postbox`.queue_consumer
+  SET is_ordered = NOT is_ordered, regroup_from = unhex(repeat('0', 32))
+  WHERE consumer = who AND is_ordered = (chosen <=> 'none');
+END;;
+
+CREATE PROCEDURE `postbox`.queue_regroup(who varbinary(255), ordered boolean, INOUT next_lane binary(16))
+MODIFIES SQL DATA
+regrouping: BEGIN
+  DECLARE this, target binary(16);
+  DECLARE place bigint;
+  DECLARE is_in_lane, is_leased boolean;
+  DECLARE room int DEFAULT 500;
+  DECLARE page CURSOR FOR
+    SELECT e.lane, e.id, IF(ordered, e.aggregate_lane, e.event_id), e.state IN ('new', 'suspect', 'dead')
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    WHERE e.consumer = who AND e.lane >= next_lane
+      AND IF(ordered, e.aggregate_lane IS NOT NULL, e.lane <> e.event_id AND e.state <> 'early')
+    ORDER BY e.lane, e.id
+    LIMIT room;
+  DECLARE EXIT HANDLER FOR NOT FOUND SET next_lane = NULL;
+
+  SELECT count(*) > 0 INTO is_leased
+  FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+  WHERE l.consumer = who AND l.due_at IS NULL;
+
+  OPEN page;
+  WHILE room > 0 DO
+    FETCH page INTO this, place, target, is_in_lane;
+
+    IF is_leased THEN
+      LEAVE regrouping;
+    END IF;
+
+    -- Without order, no event is late.
+    UPDATE `postbox`.queue
+    SET lane = target,
+      aggregate_lane = IF(ordered, NULL, this),
+      last_outcome = IF(state = 'aside', nullif(last_outcome, 'overtaken'), last_outcome)
+    WHERE consumer = who AND lane = this AND id = place;
+
+    IF is_in_lane THEN
+      INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
+      VALUES (who, target, place, utc_timestamp(6))
+      ON DUPLICATE KEY UPDATE head = least(head, place);
+
+      CALL `postbox`.queue_advance(who, target);
+      CALL `postbox`.queue_advance(who, this);
+    END IF;
+
+    SET next_lane = this,
+      room = room - 1;
+  END WHILE;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_has_other_topics(who varbinary(255), older varbinary(255), OUT has_other boolean)
+READS SQL DATA
+BEGIN
+  DECLARE own, other longtext CHARACTER SET utf8mb4;
+  DECLARE allowed, shared longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+
+  CALL `postbox`.queue_latest_option(who, '$.broker', own);
+  CALL `postbox`.queue_latest_option(older, '$.broker', other);
+  SET has_other = (own = other) IS TRUE;
+
+  IF has_other THEN
+    CALL `postbox`.queue_latest_option(who, '$.topics', own);
+    CALL `postbox`.queue_latest_option(older, '$.topics', other);
+    CALL `postbox`.queue_add_names(allowed, other, NULL);
+    CALL `postbox`.queue_add_names(shared, own, allowed);
+
+    SET has_other = (shared = '[]' AND concat(nullif(own, 'null'), nullif(other, 'null')) NOT REGEXP '[*>]') IS TRUE;
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_count_shared(who varbinary(255), older varbinary(255), OUT shared int)
+READS SQL DATA
+BEGIN
+  -- No list can have the type `*`, so only a consumer of all types wants it.
+  DECLARE types longtext CHARACTER SET utf8mb4 DEFAULT '["*"]';
+  DECLARE own, other, type longtext CHARACTER SET utf8mb4;
+  DECLARE has_other_topics, is_wanted boolean;
+  DECLARE place int DEFAULT 0;
+
+  SELECT max(IF(c.consumer = who, c.event_types, NULL)), max(IF(c.consumer = older, c.event_types, NULL)) INTO own, other
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer IN (who, older);
+
+  CALL `postbox`.queue_add_names(types, own, NULL);
+  CALL `postbox`.queue_add_names(types, other, NULL);
+  CALL `postbox`.queue_has_other_topics(who, older, has_other_topics);
+
+  SET shared = 0;
+
+  WHILE place < json_length(types) AND NOT has_other_topics DO
+    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
+      place = place + 1;
+
+    CALL `postbox`.queue_wants(who, type, is_wanted);
+
+    IF is_wanted THEN
+      CALL `postbox`.queue_wants(older, type, is_wanted);
+      SET shared = shared + is_wanted;
+    END IF;
+  END WHILE;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_rename_arguments(
+  who           varbinary(255),
+  older         varbinary(255),
+  OUT arguments text CHARACTER SET utf8mb4
+)
+READS SQL DATA
+BEGIN
+  DECLARE name, quoted text CHARACTER SET utf8mb4;
+  DECLARE own, kept, type longtext CHARACTER SET utf8mb4;
+  DECLARE latest longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE is_wanted, has_moved boolean DEFAULT FALSE;
+  DECLARE shared, place int DEFAULT 0;
+  DECLARE waiting CURSOR FOR
+    SELECT c.consumer
+    FROM `postbox`.queue_consumer c
+    WHERE c.may_replace = older AND (c.is_subscribed IS NOT FALSE OR c.consumer = who)
+    ORDER BY c.consumer;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SET own = (SELECT c.event_types FROM `postbox`.queue_consumer c WHERE c.consumer = who),
+    kept = (
+      SELECT json_extract(d.options, '$.event_types')
+      FROM `postbox`.queue_declaration d
+      WHERE d.consumer = older AND d.kind <> 'sql' AND json_contains_path(d.options, 'one', '$.event_types')
+      ORDER BY d.declared_us DESC
+      LIMIT 1);
+  CALL `postbox`.queue_add_names(latest, kept, NULL);
+
+  WHILE place < json_length(own) DO
+    SET type = json_unquote(json_extract(own, concat('$[', place, ']'))),
+      place = place + 1;
+
+    IF json_contains(latest, json_quote(type)) THEN
+      SET shared = shared + 1;
+    ELSE
+      CALL `postbox`.queue_wants(older, type, is_wanted);
+      SET has_moved = has_moved OR is_wanted;
+    END IF;
+  END WHILE;
+
+  CALL `postbox`.queue_quote(older, arguments);
+
+  -- The old name stays if its latest release has given a type to this consumer, and has kept another.
+  IF has_moved AND shared < json_length(latest) THEN
+    SET arguments = concat(arguments, ' ', arguments);
+  END IF;
+
+  OPEN waiting;
+  LOOP
+    FETCH waiting INTO name;
+    CALL `postbox`.queue_quote(name, quoted);
+    SET arguments = concat(arguments, ' ', quoted);
+  END LOOP;
+END;;
 
 CREATE PROCEDURE `postbox`.queue_inspect_stream(
   moment             datetime(6),
@@ -4623,6 +2805,7 @@ inspecting: BEGIN
   )
   INTO is_behind, is_paused;
 END;;
+
 CREATE PROCEDURE `postbox`.queue_await_events(
   who           varbinary(255),
   caller        binary(16),
@@ -4712,1309 +2895,40 @@ awaiting: BEGIN
     END IF;
   END IF;
 END;;
-CREATE PROCEDURE `postbox`.queue_begin_inheritance(who varbinary(255))
+
+CREATE PROCEDURE `postbox`.queue_advance(name varbinary(255), this binary(16))
 MODIFIES SQL DATA
-beginning: BEGIN
-  DECLARE own_ids_from bigint DEFAULT 100000000000;
-  DECLARE own_order longtext CHARACTER SET utf8mb4;
-  DECLARE declared_at datetime(6);
-  DECLARE newest bigint;
+BEGIN
+  DECLARE start, first_id bigint;
+  DECLARE first_due datetime(6);
+  DECLARE is_dead boolean;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
 
-  CALL `postbox`.queue_latest_option(who, '$.relay.order', own_order);
+  SELECT l.head INTO start
+  FROM `postbox`.queue_lane l
+  WHERE l.consumer = name AND l.lane = this;
 
-  SELECT max((SELECT max(f.id) FROM `postbox`.queue_future f)) INTO newest
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND c.is_subscribed;
+  -- The lane is due no earlier than now, so it goes behind the lanes that are already waiting.
+  SELECT e.id, e.state = 'dead', greatest(coalesce(e.retry_at, utc_timestamp(6)), utc_timestamp(6))
+  INTO first_id, is_dead, first_due
+  FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+  WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
+  ORDER BY e.id
+  LIMIT 1;
 
-  IF newest IS NULL OR own_order <=> '"sequence"' THEN
-    LEAVE beginning;
-  END IF;
-
-  -- Release 0.7.0 has numbered a consumer's events from 1.
-  UPDATE `postbox`.queue_receiver
-  SET last_id = last_id + own_ids_from
-  WHERE consumer = who AND last_id < own_ids_from;
-
-  IF row_count() > 0 THEN
-    UPDATE `postbox`.queue
-    SET id = id + own_ids_from
-    WHERE consumer = who;
-
+  IF first_id IS NULL THEN
+    DELETE FROM `postbox`.queue_lane
+    WHERE consumer = name AND lane = this;
+  ELSE
     UPDATE `postbox`.queue_lane
-    SET head = head + own_ids_from
-    WHERE consumer = who;
-  END IF;
-
-  SELECT coalesce(TIMESTAMP '1970-01-01 00:00:00' + INTERVAL min(d.first_us) MICROSECOND, utc_timestamp(6)) INTO declared_at
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who;
-
-  INSERT INTO `postbox`.queue_unhandled (consumer, event_type, since, aside_at, inherit_through)
-  SELECT who, t.event_type, utc_timestamp(6), utc_timestamp(6), newest
-  FROM `postbox`.queue_type t
-  WHERE t.first_at > declared_at - INTERVAL 1 HOUR
-  ON DUPLICATE KEY UPDATE aside_at = coalesce(aside_at, utc_timestamp(6)), inherit_through = newest;
-END;;
-CREATE PROCEDURE `postbox`.queue_inherit_events(
-  who         varbinary(255),
-  type        varbinary(1020),
-  through     bigint,      -- the highest id
-  last_lane   binary(16),
-  INOUT this  binary(16),
-  INOUT place bigint,
-  INOUT room  int
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE pattern, ids longtext CHARACTER SET utf8mb4;
-  DECLARE is_fresh, is_last, ordered boolean DEFAULT FALSE;
-  DECLARE inherited int DEFAULT 0;
-  DECLARE page CURSOR FOR
-    SELECT f.lane, f.id,
-      f.id <= through AND i.event_id IS NULL
-        AND (pattern IS NULL OR CONVERT(f.topic USING utf8mb4) COLLATE utf8mb4_bin REGEXP pattern)
-    FROM `postbox`.queue_future f FORCE INDEX (queue_future_lane)
-    LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
-    WHERE f.event_type = type AND (f.lane = this AND f.id > place OR f.lane > this AND f.lane <= last_lane)
-    ORDER BY f.lane, f.id
-    LIMIT room;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_last = TRUE;
-
-  CALL `postbox`.queue_topic_pattern(who, pattern);
-
-  OPEN page;
-  FETCH page INTO this, place, is_fresh;
-
-  WHILE NOT is_last DO
-    SET room = room - 1,
-      inherited = inherited + is_fresh,
-      ids = concat_ws(',', ids, IF(is_fresh, place, NULL));
-
-    FETCH page INTO this, place, is_fresh;
-  END WHILE;
-  CLOSE page;
-
-  SET ids = concat('[', trim(LEADING ',' FROM coalesce(ids, '')), ']');
-
-  SELECT c.is_ordered INTO ordered
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who;
-
-  INSERT INTO `postbox`.inbox (event_id, consumer, accepted_at, digest)
-  SELECT f.event_id, who, utc_timestamp(), f.digest
-  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
-  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id;
-
-  INSERT INTO `postbox`.queue (
-    consumer, id, event_id, lane, aggregate_lane, state, is_raw, received_at, error, aggregate_seq, schema_version,
-    topic, event_type, aggregate_type, aggregate_id, content_type, headers, payload, digest, published_at)
-  SELECT
-    who, f.id, f.event_id, IF(ordered, f.lane, f.event_id), IF(ordered, NULL, nullif(f.lane, f.event_id)),
-    'aside', FALSE, utc_timestamp(6), 'its type is new, so it is kept for a handler', f.aggregate_seq, f.schema_version,
-    f.topic, CONVERT(f.event_type USING utf8mb4), f.aggregate_type, f.aggregate_id, f.content_type, f.headers, f.payload,
-    f.digest, coalesce(f.published_at, f.stored_at)
-  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
-  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
-  WHERE f.headers IS NOT NULL;
-
-  -- An event without its content counts as ignored, so that its workers learn how to get it from the outbox.
-  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-  SELECT who, f.event_id, f.event_type, utc_timestamp(6)
-  FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
-  STRAIGHT_JOIN `postbox`.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
-  WHERE f.headers IS NULL;
-
-  UPDATE `postbox`.queue_receiver
-  SET received = received + inherited
-  WHERE consumer = who;
-END;;
-CREATE PROCEDURE `postbox`.queue_inherit_page(
-  who             varbinary(255),
-  types           longtext CHARACTER SET utf8mb4,
-  OUT is_complete boolean
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE type varbinary(1020);
-  DECLARE this binary(16);
-  DECLARE through, place bigint;
-  DECLARE room int DEFAULT 2000;
-  DECLARE pending CURSOR FOR
-    SELECT u.event_type, u.inherit_through, coalesce(u.inherited_lane, unhex(repeat('0', 32))), coalesce(u.inherited_id, 0)
-    FROM `postbox`.queue_unhandled u
-    WHERE u.consumer = who AND u.inherit_through IS NOT NULL
-      AND (types IS NULL OR json_contains(types, json_quote(CONVERT(u.event_type USING utf8mb4))));
-  DECLARE EXIT HANDLER FOR NOT FOUND SET is_complete = TRUE;
-
-  SET is_complete = FALSE;
-
-  OPEN pending;
-  WHILE room > 0 DO
-    FETCH pending INTO type, through, this, place;
-    CALL `postbox`.queue_inherit_events(who, type, through, unhex(repeat('F', 32)), this, place, room);
-
-    UPDATE `postbox`.queue_unhandled
-    SET inherit_through = IF(room = 0, through, NULL),
-      inherited_lane = IF(room = 0, this, NULL),
-      inherited_id = IF(room = 0, place, NULL)
-    WHERE consumer = who AND event_type = type;
-  END WHILE;
-END;;
-CREATE PROCEDURE `postbox`.queue_inherit_lane(who varbinary(255), this binary(16), through bigint, OUT has_inherited boolean)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE type varbinary(1020);
-  DECLARE highest, place bigint;
-  DECLARE room int;
-  DECLARE pending CURSOR FOR
-    SELECT u.event_type, least(u.inherit_through, through)
-    FROM `postbox`.queue_unhandled u
-    WHERE u.consumer = who AND u.inherit_through IS NOT NULL AND (
-      SELECT f.id
-      FROM `postbox`.queue_future f FORCE INDEX (queue_future_lane)
-      LEFT JOIN `postbox`.inbox i FORCE INDEX (PRIMARY) ON i.event_id = f.event_id AND i.consumer = who
-      WHERE f.event_type = u.event_type AND f.lane = this AND f.id <= least(u.inherit_through, through) AND i.event_id IS NULL
-      LIMIT 1) IS NOT NULL;
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
-
-  SET has_inherited = FALSE;
-
-  OPEN pending;
-  LOOP
-    FETCH pending INTO type, highest;
-
-    SET has_inherited = TRUE,
-      place = 0,
-      room = 2147483647;
-    CALL `postbox`.queue_inherit_events(who, type, highest, this, this, place, room);
-  END LOOP;
-END;;
-CREATE PROCEDURE `postbox`.queue_rename_arguments(
-  who           varbinary(255),
-  older         varbinary(255),
-  OUT arguments text CHARACTER SET utf8mb4
-)
-READS SQL DATA
-BEGIN
-  DECLARE name, quoted text CHARACTER SET utf8mb4;
-  DECLARE own, kept, type longtext CHARACTER SET utf8mb4;
-  DECLARE latest longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE is_wanted, has_moved boolean DEFAULT FALSE;
-  DECLARE shared, place int DEFAULT 0;
-  DECLARE waiting CURSOR FOR
-    SELECT c.consumer
-    FROM `postbox`.queue_consumer c
-    WHERE c.may_replace = older AND (c.is_subscribed IS NOT FALSE OR c.consumer = who)
-    ORDER BY c.consumer;
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
-
-  SET own = (SELECT c.event_types FROM `postbox`.queue_consumer c WHERE c.consumer = who),
-    kept = (
-      SELECT json_extract(d.options, '$.event_types')
-      FROM `postbox`.queue_declaration d
-      WHERE d.consumer = older AND d.kind <> 'sql' AND json_contains_path(d.options, 'one', '$.event_types')
-      ORDER BY d.declared_us DESC
-      LIMIT 1);
-  CALL `postbox`.queue_add_names(latest, kept, NULL);
-
-  WHILE place < json_length(own) DO
-    SET type = json_unquote(json_extract(own, concat('$[', place, ']'))),
-      place = place + 1;
-
-    IF json_contains(latest, json_quote(type)) THEN
-      SET shared = shared + 1;
-    ELSE
-      CALL `postbox`.queue_wants(older, type, is_wanted);
-      SET has_moved = has_moved OR is_wanted;
-    END IF;
-  END WHILE;
-
-  CALL `postbox`.queue_quote(older, arguments);
-
-  -- The old name stays if its latest release has given a type to this consumer, and has kept another.
-  IF has_moved AND shared < json_length(latest) THEN
-    SET arguments = concat(arguments, ' ', arguments);
-  END IF;
-
-  OPEN waiting;
-  LOOP
-    FETCH waiting INTO name;
-    CALL `postbox`.queue_quote(name, quoted);
-    SET arguments = concat(arguments, ' ', quoted);
-  END LOOP;
-END;;
-CREATE PROCEDURE `postbox`.queue_has_other_topics(who varbinary(255), older varbinary(255), OUT has_other boolean)
-READS SQL DATA
-BEGIN
-  DECLARE own, other longtext CHARACTER SET utf8mb4;
-  DECLARE allowed, shared longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-
-  CALL `postbox`.queue_latest_option(who, '$.broker', own);
-  CALL `postbox`.queue_latest_option(older, '$.broker', other);
-  SET has_other = (own = other) IS TRUE;
-
-  IF has_other THEN
-    CALL `postbox`.queue_latest_option(who, '$.topics', own);
-    CALL `postbox`.queue_latest_option(older, '$.topics', other);
-    CALL `postbox`.queue_add_names(allowed, other, NULL);
-    CALL `postbox`.queue_add_names(shared, own, allowed);
-
-    SET has_other = (shared = '[]' AND concat(nullif(own, 'null'), nullif(other, 'null')) NOT REGEXP '[*>]') IS TRUE;
+    SET head = first_id,
+      state = IF(is_dead, 'blocked', 'scheduled'),
+      due_at = IF(is_dead, TIMESTAMP '9999-12-31 00:00:00', first_due),
+      lease = NULL, last = NULL, missing_type = NULL, missing_version = NULL
+    WHERE consumer = name AND lane = this;
   END IF;
 END;;
-CREATE PROCEDURE `postbox`.queue_count_shared(who varbinary(255), older varbinary(255), OUT shared int)
-READS SQL DATA
-BEGIN
-  -- No list can have the type `*`, so only a consumer of all types wants it.
-  DECLARE types longtext CHARACTER SET utf8mb4 DEFAULT '["*"]';
-  DECLARE own, other, type longtext CHARACTER SET utf8mb4;
-  DECLARE has_other_topics, is_wanted boolean;
-  DECLARE place int DEFAULT 0;
 
-  SELECT max(IF(c.consumer = who, c.event_types, NULL)), max(IF(c.consumer = older, c.event_types, NULL)) INTO own, other
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer IN (who, older);
-
-  CALL `postbox`.queue_add_names(types, own, NULL);
-  CALL `postbox`.queue_add_names(types, other, NULL);
-  CALL `postbox`.queue_has_other_topics(who, older, has_other_topics);
-
-  SET shared = 0;
-
-  WHILE place < json_length(types) AND NOT has_other_topics DO
-    SET type = json_unquote(json_extract(types, concat('$[', place, ']'))),
-      place = place + 1;
-
-    CALL `postbox`.queue_wants(who, type, is_wanted);
-
-    IF is_wanted THEN
-      CALL `postbox`.queue_wants(older, type, is_wanted);
-      SET shared = shared + is_wanted;
-    END IF;
-  END WHILE;
-END;;
-CREATE PROCEDURE `postbox`.queue_choose_order(who varbinary(255))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE chosen, source varbinary(16);
-  DECLARE place int DEFAULT 1;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  -- A file's sequence order is among the keys that only a relay reads.
-  WHILE chosen IS NULL AND place <= 3 DO
-    SET source = elt(place, 'file', 'sql', 'worker'),
-      place = place + 1;
-
-    SELECT coalesce(nullif(json_value(d.options, '$.order'), 'null'), nullif(json_value(d.options, '$.relay.order'), 'arrival'))
-    INTO chosen
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.kind = source AND (d.kind <> 'sql' OR json_contains_path(d.options, 'one', '$.order'))
-    ORDER BY d.declared_us DESC
-    LIMIT 1;
-  END WHILE;
-
-  UPDATE `postbox`.queue_consumer
-  SET is_ordered = NOT is_ordered, regroup_from = unhex(repeat('0', 32))
-  WHERE consumer = who AND is_ordered = (chosen <=> 'none');
-END;;
-CREATE PROCEDURE `postbox`.queue_regroup(who varbinary(255), ordered boolean, INOUT next_lane binary(16))
-MODIFIES SQL DATA
-regrouping: BEGIN
-  DECLARE this, target binary(16);
-  DECLARE place bigint;
-  DECLARE is_in_lane, is_leased boolean;
-  DECLARE room int DEFAULT 500;
-  DECLARE page CURSOR FOR
-    SELECT e.lane, e.id, IF(ordered, e.aggregate_lane, e.event_id), e.state IN ('new', 'suspect', 'dead')
-    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
-    WHERE e.consumer = who AND e.lane >= next_lane
-      AND IF(ordered, e.aggregate_lane IS NOT NULL, e.lane <> e.event_id AND e.state <> 'early')
-    ORDER BY e.lane, e.id
-    LIMIT room;
-  DECLARE EXIT HANDLER FOR NOT FOUND SET next_lane = NULL;
-
-  SELECT count(*) > 0 INTO is_leased
-  FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-  WHERE l.consumer = who AND l.due_at IS NULL;
-
-  OPEN page;
-  WHILE room > 0 DO
-    FETCH page INTO this, place, target, is_in_lane;
-
-    IF is_leased THEN
-      LEAVE regrouping;
-    END IF;
-
-    -- Without order, no event is late.
-    UPDATE `postbox`.queue
-    SET lane = target,
-      aggregate_lane = IF(ordered, NULL, this),
-      last_outcome = IF(state = 'aside', nullif(last_outcome, 'overtaken'), last_outcome)
-    WHERE consumer = who AND lane = this AND id = place;
-
-    IF is_in_lane THEN
-      INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
-      VALUES (who, target, place, utc_timestamp(6))
-      ON DUPLICATE KEY UPDATE head = least(head, place);
-
-      CALL `postbox`.queue_advance(who, target);
-      CALL `postbox`.queue_advance(who, this);
-    END IF;
-
-    SET next_lane = this,
-      room = room - 1;
-  END WHILE;
-END;;
-CREATE PROCEDURE `postbox`.queue_is_dropped(name text CHARACTER SET utf8mb4, OUT is_dropped boolean)
-READS SQL DATA
-SQL SECURITY INVOKER
-BEGIN
-  DECLARE CONTINUE HANDLER FOR 1049, 1146 BEGIN END;
-  DECLARE CONTINUE HANDLER FOR 1044, 1142 SET is_dropped = FALSE;
-
-  SELECT count(*) = 0 INTO is_dropped
-  FROM information_schema.schemata s
-  WHERE CAST(lower(s.schema_name) AS BINARY) = CAST(lower(name) AS BINARY);
-
-  -- The catalog omits both kinds of database. Only the error of a statement tells them apart.
-  SET @postbox_probe = concat('SELECT 1 FROM `', replace(name, '`', '``'), '`.postbox_probe');
-  PREPARE postbox_probe FROM @postbox_probe;
-END;;
-CREATE PROCEDURE `postbox`.queue_claim(name text CHARACTER SET utf8mb4, caller_database text CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-SQL SECURITY INVOKER
-claiming: BEGIN
-  -- Whether case matters in a database's name depends on the server's settings.
-  DECLARE caller varbinary(256) DEFAULT lower(caller_database);
-  DECLARE claimed varbinary(1100) DEFAULT concat('consumer ', left(name, 255));
-  DECLARE owner_name, refusal text CHARACTER SET utf8mb4;
-  DECLARE is_covered, is_dropped boolean DEFAULT FALSE;
-
-  -- These names identify no application. Some providers create `defaultdb`.
-  IF caller IS NULL
-    OR caller = CAST(lower(database()) AS BINARY)
-    OR caller IN ('mysql', 'sys', 'information_schema', 'performance_schema', 'defaultdb')
-  THEN
-    LEAVE claiming;
-  END IF;
-
-  BEGIN
-    -- As in the relay, the table is created when it is first needed.
-    DECLARE EXIT HANDLER FOR 1146
-      CREATE TABLE IF NOT EXISTS `postbox`.ownership (
-        subject varbinary(1100) PRIMARY KEY,
-        owner   varbinary(256)  NOT NULL
-      ) ENGINE = InnoDB;
-
-    -- The reads lock, because a plain read would fix the snapshot of the caller's transaction.
-    SELECT count(*) > 0 INTO is_covered
-    FROM `postbox`.ownership o
-    WHERE o.subject = 'outbox'
-    LOCK IN SHARE MODE;
-  END;
-
-  IF is_covered AND EXISTS (
-    SELECT 1
-    FROM information_schema.routines r
-    WHERE r.routine_schema = database() AND r.routine_name = 'check_owner'
-  ) THEN
-    LEAVE claiming;
-  END IF;
-
-  INSERT INTO `postbox`.ownership (subject, owner)
-  VALUES (claimed, caller_database)
-  ON DUPLICATE KEY UPDATE owner = owner;
-
-  SELECT CONVERT(o.owner USING utf8mb4) INTO owner_name
-  FROM `postbox`.ownership o
-  WHERE o.subject = claimed
-  FOR UPDATE;
-
-  IF CAST(lower(owner_name) AS BINARY) = caller THEN
-    LEAVE claiming;
-  END IF;
-
-  CALL `postbox`.queue_is_dropped(owner_name, is_dropped);
-
-  IF NOT is_dropped THEN
-    -- A message has at most 128 characters on MySQL.
-    SET refusal = concat('the consumer belongs to database ', left(owner_name, 21),
-      '; hint: set another schema, or see "Upgrading from 0.7.0" in the changelog');
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = refusal;
-  END IF;
-
-  UPDATE `postbox`.ownership
-  SET owner = caller_database
-  WHERE subject = claimed;
-END;;
-CREATE PROCEDURE `postbox`.queue_pause(lease_id binary(16), seconds double, reason longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who varbinary(255);
-  DECLARE ends_at datetime(6) DEFAULT utc_timestamp(6) + INTERVAL round(seconds * 1000000) MICROSECOND;
-
-  SELECT max(s.consumer) INTO who
-  FROM `postbox`.queue_lease s
-  WHERE s.id = lease_id AND s.state = 'open' AND s.outcome IS NULL;
-
-  UPDATE `postbox`.queue_consumer
-  SET paused_until = ends_at, pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
-  WHERE consumer = who AND (paused_until < ends_at) IS NOT FALSE;
-END;;
-CREATE FUNCTION `postbox`.pause_consumer(
-  lease   varchar(37) CHARACTER SET utf8mb4,
-  seconds double,
-  reason  longtext CHARACTER SET utf8mb4
-)
-RETURNS boolean
-NOT DETERMINISTIC READS SQL DATA
-BEGIN
-  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-
-  IF coalesce(seconds NOT BETWEEN 0 AND 2592000, TRUE) THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'seconds must be 0 to 2592000 (30 days)';
-  END IF;
-
-  CALL `postbox`.queue_pause(lease_id, seconds, reason);
-  RETURN `postbox`.defer(lease, 0, reason);
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.subscribe;;
-CREATE PROCEDURE `postbox`.subscribe(name text CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who blob DEFAULT name;
-
-  -- `main` is the name of the stream, and commands take either kind of name.
-  IF who IS NULL
-    OR length(who) NOT BETWEEN 1 AND 100
-    OR name REGEXP '^[[:space:]]|[[:space:]]$|[[:cntrl:]]'
-    OR who = 'main'
-  THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the consumer must be a name of 1 to 100 bytes other than main, without spaces around it';
-  END IF;
-
-  -- The lower ids are for inherited events.
-  INSERT INTO `postbox`.queue_receiver (consumer, last_id)
-  VALUES (who, 100000000000)
-  ON DUPLICATE KEY UPDATE consumer = consumer;
-
-  INSERT INTO `postbox`.queue_consumer
-    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
-  VALUES (who, 300, 1000, 300000, 5000, TRUE, 'whole', TRUE, TRUE)
-  ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_check_option;;
-CREATE PROCEDURE `postbox`.queue_check_option(given longtext CHARACTER SET utf8mb4, name text CHARACTER SET utf8mb4)
-NO SQL
-BEGIN
-  DECLARE exact blob DEFAULT name;
-  DECLARE value, item, label longtext CHARACTER SET utf8mb4;
-  DECLARE problem text CHARACTER SET utf8mb4;
-  DECLARE is_valid boolean DEFAULT FALSE;
-  DECLARE place int DEFAULT 0;
-
-  -- The ranges are those of the configuration file.
-  DECLARE lowest bigint DEFAULT CASE exact WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
-  DECLARE highest bigint DEFAULT CASE exact
-    WHEN 'attempts_max' THEN 1000000
-    WHEN 'backoff_ms' THEN 86400000
-    WHEN 'backoff_max_ms' THEN 2592000000
-    WHEN 'lease_ms' THEN 3600000
-    WHEN 'timeout_ms' THEN 2000000000
-  END;
-
-  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'order', 'worker', 'process', 'event_types', 'topics') THEN
-    SET problem = concat('unknown option ', left(name, 18),
-      '; hint: use event_types, topics, rate, order, attempts_max, backoff_ms, lease_ms or dead_blocks');
-    SET problem = left(problem, 128);
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
-  END IF;
-
-  SET value = json_extract(given, concat('$.', name));
-
-  IF highest IS NOT NULL THEN
-    SET problem = concat('a whole number from ', lowest, ' to ', highest),
-      is_valid = IF(value REGEXP '^[0-9]{1,10}$', value, NULL) BETWEEN lowest AND highest;
-  ELSEIF exact = 'dead_blocks' THEN
-    SET problem = 'true or false',
-      is_valid = value IN ('true', 'false');
-  ELSEIF exact = 'rate' THEN
-    SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
-      is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
-  ELSEIF exact = 'order' THEN
-    SET problem = 'arrival or none',
-      is_valid = CAST(value AS binary) IN ('"arrival"', '"none"', 'null');
-  ELSEIF exact IN ('worker', 'process') THEN
-    SET problem = 'a UUID',
-      is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
-  ELSE
-    SET problem = 'null, or an array of 1 to 1000 full names of up to 255 characters',
-      is_valid = value = 'null' OR json_type(value) = 'ARRAY' AND json_length(value) BETWEEN 1 AND 1000;
-
-    -- A pattern would match no event type, and so drop the events that it was meant for.
-    WHILE is_valid AND value <> 'null' AND place < json_length(value) DO
-      SET item = json_extract(value, concat('$[', place, ']')),
-        label = json_unquote(item),
-        place = place + 1;
-
-      SET is_valid = json_type(item) = 'STRING'
-        AND char_length(label) BETWEEN 1 AND 255
-        AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
-        AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
-    END WHILE;
-
-    IF exact <> 'topics' AND label REGEXP '[*]|[#]$|(^|[.])>$' THEN
-      SET problem = 'full names, and no patterns';
-    END IF;
-  END IF;
-
-  IF is_valid IS NOT TRUE THEN
-    SET problem = left(concat(name, ' must be ', problem, ', but has ', coalesce(item, value, 'no value')), 128);
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.declare_consumer;;
-CREATE PROCEDURE `postbox`.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-declaring: BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE caller binary(16);
-  DECLARE listed, item longtext CHARACTER SET utf8mb4;
-  DECLARE is_renamed, is_listed, blocks boolean;
-  DECLARE place int DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  CALL `postbox`.queue_check_options(given);
-
-  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
-    listed = json_extract(given, '$.event_types');
-  SET listed = nullif(listed, 'null');
-
-  IF caller IS NOT NULL AND json_contains_path(given, 'one', '$.lease_ms') THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'a worker cannot set lease_ms, which holds for the whole consumer; hint: declare it without the key worker';
-  END IF;
-
-  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
-  WHERE c.consumer = who;
-
-  -- An old replica must still start. It gets no events.
-  IF is_renamed THEN
-    LEAVE declaring;
-  ELSEIF NOT is_listed THEN
-    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
-    CALL `postbox`.subscribe(name);
-  END IF;
-
-  -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
-  IF json_contains_path(given, 'one', '$.dead_blocks') THEN
-    SET blocks = json_contains(given, 'true', '$.dead_blocks');
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
-    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
-    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
-    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
-    c.dead_blocks = coalesce(blocks, c.dead_blocks),
-    c.rate = IF(json_contains_path(given, 'one', '$.rate'), nullif(json_value(given, '$.rate'), 'null'), c.rate),
-    c.may_replace = NULL
-  WHERE c.consumer = who AND caller IS NULL;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  REPLACE INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
-    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
-  );
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
-  WHERE c.consumer = who;
-
-  CALL `postbox`.queue_choose_order(who);
-
-  WHILE place < json_length(listed) DO
-    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
-    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
-      place = place + 1;
-
-    UPDATE `postbox`.queue_consumer c
-    SET c.event_types = json_merge_preserve(c.event_types, item)
-    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
-  END WHILE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_prepare_worker;;
-CREATE PROCEDURE `postbox`.queue_prepare_worker(
-  who       varbinary(255),
-  caller    binary(16),
-  OUT types longtext CHARACTER SET utf8mb4,
-  OUT late  longtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE has_list, has_unhandled, waits, paused, is_complete boolean;
-  DECLARE present, known bigint;
-  DECLARE started datetime(6);
-  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
-
-  SET late = '[]';
-
-  SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL,
-    c.is_paused OR c.paused_until > utc_timestamp(6),
-    w.revision, w.event_types, w.started_at,
-    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who)
-  INTO has_list, present, waits, paused, known, types, started, has_unhandled
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-  WHERE c.consumer = who;
-
-  IF waits THEN
-    CALL `postbox`.queue_admit(who);
-
-    SELECT c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL, TRUE INTO waits, has_unhandled
-    FROM `postbox`.queue_consumer c
-    WHERE c.consumer = who;
-  END IF;
-
-  IF has_list IS NOT TRUE THEN
-    SET types = NULL;
-  ELSEIF caller IS NULL THEN
-    CALL `postbox`.queue_types_of(who, NULL, types);
-  ELSEIF (known = present) IS NOT TRUE THEN
-    CALL `postbox`.queue_types_of(who, caller, types);
-    CALL `postbox`.queue_find_aside(who);
-    SET has_unhandled = TRUE;
-
-    UPDATE `postbox`.queue_worker
-    SET event_types = types, revision = present
-    WHERE consumer = who AND id = caller;
-  END IF;
-
-  IF has_unhandled THEN
-    CALL `postbox`.queue_returning(who, types, started, late);
-  END IF;
-
-  IF waits OR paused THEN
-    SET late = NULL;
-  ELSEIF late <> '[]' THEN
-    CALL `postbox`.queue_inherit_page(who, late, is_complete);
-    SET late = IF(is_complete, late, NULL);
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_lease_due;;
-CREATE PROCEDURE `postbox`.queue_lease_due(
-  name         varbinary(255),
-  taker        binary(16),
-  slots        int,                            -- the number of handlers that the worker can start at once
-  max          int,
-  batch        int,                            -- the most events in one lease
-  term_ms      bigint,                         -- the duration of a lease
-  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_lane()
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE lease_id, this binary(16);
-  DECLARE taken, room, size int DEFAULT 0;
-  DECLARE start, bytes bigint DEFAULT 0;
-  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
-  DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
-  DECLARE own_rate varbinary(16);
-  DECLARE allowed, leased int DEFAULT 0;
-  DECLARE from_us bigint;
-  DECLARE interval_us double;
-  DECLARE types, late, others, refusals longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
-
-  CALL `postbox`.queue_prepare_worker(name, taker, types, late);
-  SET is_last = late IS NULL;
-
-  IF late <> '[]' AND max > 0 THEN
-    CALL `postbox`.queue_return(name, late, max);
-  END IF;
-
-  SELECT w.refused, coalesce(w.rate, c.rate),
-    EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lease s
-      WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
-    )
-  INTO refusals, own_rate, has_trial
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = taker
-  WHERE c.consumer = name;
-
-  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
-
-    SET max = least(max, slots, allowed);
-    SET batch = least(batch, allowed DIV greatest(max, 1));
-  END IF;
-
-  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
-    SET lease_id = unhex(replace(uuid(), '-', '')),
-      room = batch,
-      size = 0,
-      trial = FALSE;
-
-    -- Fill one lease from the lanes that have been due for longest.
-    WHILE room > 0 AND NOT is_last DO
-      SELECT l.lane, l.head, l.due_at, e.last_outcome <=> 'abandoned',
-        refusals IS NOT NULL AND e.state IN ('new', 'suspect')
-          AND json_contains(refusals, json_quote(concat(e.schema_version, ' ', e.event_type)))
-      INTO this, start, due_from, is_abandoned, is_refused
-      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
-      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-      WHERE l.consumer = name AND l.due_at BETWEEN due_from AND utc_timestamp(6)
-        AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
-        AND (others = '[]' OR json_contains(others, json_quote(concat(e.schema_version, ' ', e.event_type))) IS NOT TRUE)
-      ORDER BY l.due_at
-      LIMIT 1;
-
-      -- A trial needs a free slot, and the worker takes nothing else until it has one.
-      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
-
-      IF NOT is_last AND is_refused THEN
-        CALL `postbox`.queue_pass_over(name, this, start, NULL, others);
-
-        -- As in queue_lease_lane().
-        SET bytes = bytes + 32768;
-        SET is_last = bytes >= 16777216;
-      ELSEIF NOT is_last THEN
-        SET trial = is_abandoned AND size = 0;
-        CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
-      END IF;
-    END WHILE;
-
-    IF size > 0 THEN
-      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
-      VALUES (
-        lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND
-      );
-
-      SET taken = taken + 1,
-        leased = leased + size,
-        has_trial = has_trial OR trial;
-    END IF;
-  END WHILE;
-
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_spend(name, leased, from_us, interval_us);
-  END IF;
-
-  -- A worker that ends when the queue is empty must not wait for its next heartbeat.
-  IF taken = 0 THEN
-    CALL `postbox`.queue_wake(name);
-  END IF;
-
-  -- Retention runs about once per 500 events or calls, and so needs no scheduler.
-  IF rand() * 500 < taken * batch + 1 THEN
-    CALL `postbox`.queue_expire(name);
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.is_drained;;
-CREATE PROCEDURE `postbox`.is_drained(name varchar(256) CHARACTER SET utf8mb4)
-READS SQL DATA
-BEGIN
-  DECLARE who varbinary(1024) DEFAULT name;
-
-  CALL `postbox`.queue_begin();
-
-  SELECT c.is_paused
-    OR (c.paused_until > utc_timestamp(6)) IS TRUE
-    OR c.regroup_from IS NULL
-    -- No lane is due. The margin covers an event that a conflict has deferred.
-    AND NOT EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lane l
-      WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
-    )
-    -- No lease is about to release its lanes.
-    AND NOT EXISTS (
-      SELECT 1
-      FROM `postbox`.queue_lease s
-      WHERE s.consumer = who
-        AND (
-          s.state <> 'open'
-          OR s.outcome IS NOT NULL
-          OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
-        )
-    ) AS is_drained
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who;
-
-  COMMIT;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.fail_lease;;
-CREATE PROCEDURE `postbox`.fail_lease(
-  lease   varchar(37) CHARACTER SET utf8mb4,
-  kind    varbinary(10),
-  code    blob,
-  number  int,
-  reason  longtext CHARACTER SET utf8mb4,
-  seconds double
-)
-MODIFIES SQL DATA
-SQL SECURITY INVOKER
-BEGIN
-  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
-  DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
-  DECLARE note text CHARACTER SET utf8mb4;
-  DECLARE is_dead boolean DEFAULT FALSE;
-  DECLARE delay double DEFAULT 0.02;
-  DECLARE total bigint;
-
-  -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
-  DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
-
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the kind is unknown';
-
-  ELSEIF kind = 'not_begun' THEN
-    BEGIN END;
-
-  ELSEIF kind = 'external' THEN
-    -- Nothing was rolled back, so no retry is free.
-    SET outcome = 'failed';
-
-  ELSEIF (kind = 'ended' OR code = 'PB014' OR number = 30014) AND NOT is_rolled_back THEN
-    SET outcome = 'ended';
-
-  ELSEIF is_rolled_back OR code = '40001' THEN
-    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
-    CALL `postbox`.queue_count_conflict(lease_id, total);
-    SET delay = IF(total < 50, delay, 0.1),
-      note = IF(total MOD 50 = 0, concat('the event has had ', total, ' conflicts'), NULL);
-
-  ELSEIF kind = 'stale' THEN
-    -- The handler may expect a version that never returns, so each attempt has only five free retries.
-    CALL `postbox`.queue_count_conflict(lease_id, total);
-    SET outcome = IF(total MOD 6 = 0, 'failed', 'deferred');
-
-  ELSEIF kind = 'later' THEN
-    SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
-    CALL `postbox`.queue_postpone(lease_id, code, delay);
-
-  ELSEIF kind = 'pause' THEN
-    SET delay = 0;
-    CALL `postbox`.queue_pause(lease_id, least(greatest(coalesce(seconds, 0), 0), 2592000), reason);
-    COMMIT;
-
-  ELSEIF kind = 'permanent' THEN
-    SET outcome = 'dead';
-
-  ELSEIF kind = 'unhandled' THEN
-    SET outcome = 'unhandled';
-    CALL `postbox`.queue_note_refusal(lease_id);
-
-  ELSE
-    SET outcome = 'failed';
-    CALL `postbox`.queue_timeout_hint(lease_id, note);
-  END IF;
-
-  -- After end_lease(), any worker's sweep may delete the lease.
-  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
-  CALL `postbox`.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
-
-  -- end_lease() may have waited for a commit that was still in flight, and has applied the events.
-  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
-
-  SELECT outcome, note, is_dead;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_find_holders;;
-CREATE PROCEDURE `postbox`.queue_find_holders(who varbinary(1024), OUT holders text CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE leases, worker text CHARACTER SET utf8mb4;
-  DECLARE holder bigint unsigned;
-  DECLARE place int DEFAULT 0;
-
-  CALL `postbox`.queue_begin();
-  CALL `postbox`.queue_frozen(who, 0, leases, worker);
-  COMMIT;
-
-  -- Only an uncommitted read shows the connection id that begin_lease() wrote.
-  IF leases IS NOT NULL THEN
-    SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
-    START TRANSACTION;
-
-    SELECT concat('[', group_concat(s.started_by), ']') INTO holders
-    FROM `postbox`.queue_lease s
-    WHERE find_in_set(CAST(hex(s.id) AS binary), CAST(leases AS binary));
-
-    COMMIT;
-  END IF;
-
-  WHILE place < json_length(holders) DO
-    SET holder = json_extract(holders, concat('$[', place, ']')),
-      place = place + 1;
-
-    -- A connection that the definer cannot see may be in a commit.
-    IF holder IN (SELECT p.id FROM information_schema.processlist p) THEN
-      CALL `postbox`.queue_kill(holder);
-    END IF;
-  END WHILE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_kill;;
-CREATE PROCEDURE `postbox`.queue_kill(holder bigint unsigned)
-MODIFIES SQL DATA
-SQL SECURITY INVOKER
-BEGIN
-  DECLARE is_committing boolean;
-  DECLARE CONTINUE HANDLER FOR 1094 BEGIN END;  -- the connection has ended
-
-  -- The connection belongs to another user. On Amazon RDS, the administrator has this procedure instead of the privilege.
-  DECLARE CONTINUE HANDLER FOR 1095
-  BEGIN
-    DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END;
-    CALL mysql.rds_kill(holder);
-  END;
-
-  SELECT count(*) INTO is_committing
-  FROM information_schema.processlist p
-  WHERE p.id = holder AND p.state LIKE 'Waiting for semi-sync%';
-
-  COMMIT;
-
-  IF NOT is_committing AND holder NOT IN (0, connection_id()) THEN
-    KILL holder;
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.set_consumer;;
-CREATE PROCEDURE `postbox`.set_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE who blob DEFAULT name;
-  DECLARE types, patterns longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE missing longtext CHARACTER SET utf8mb4 DEFAULT given;  -- what the existing declarations cannot express
-  DECLARE is_known, has_file boolean;
-  DECLARE discarded bigint DEFAULT 0;
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  CALL `postbox`.queue_check_options(given);
-  CALL `postbox`.queue_add_names(types, json_extract(given, '$.event_types'), NULL);
-  CALL `postbox`.queue_add_names(patterns, json_extract(given, '$.topics'), NULL);
-
-  IF json_length(given) = 0 OR json_length(given) <> (types <> '[]') + (patterns <> '[]') THEN
-    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
-      MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
-  END IF;
-
-  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
-  SELECT count(*) INTO is_known
-  FROM `postbox`.queue_receiver r
-  WHERE r.consumer = who
-  FOR UPDATE;
-
-  SELECT count(*) > 0 AND is_known INTO is_known
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND c.renamed_to IS NULL
-  FOR UPDATE;
-
-  IF NOT is_known THEN
-    SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
-      MESSAGE_TEXT =
-        'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
-  END IF;
-
-  IF patterns <> '[]' THEN
-    CALL `postbox`.queue_narrow(who, '$.topics', patterns, missing);
-
-    SELECT count(*) > 0 INTO has_file
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL AND d.lapsed_us IS NULL;
-
-    -- The routes of an earlier file would still bring events under these topics.
-    UPDATE `postbox`.queue_declaration d
-    SET d.options = json_remove(d.options, '$.routes')
-    WHERE d.consumer = who AND d.replaced_us IS NOT NULL AND has_file;
-  END IF;
-
-  IF types <> '[]' THEN
-    CALL `postbox`.queue_narrow(who, '$.event_types', types, missing);
-  END IF;
-
-  -- A declaration in SQL outlasts every later file, so none is added if the others already give these lists.
-  IF json_length(missing) > 0 THEN
-    INSERT INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-    VALUES (who, unhex(replace(uuid(), '-', '')), 'sql', missing, now_us, now_us, now_us);
-  END IF;
-
-  UPDATE `postbox`.queue_consumer c
-  SET c.revision = c.revision + 1, c.event_types = IF(types = '[]', c.event_types, types)
-  WHERE c.consumer = who;
-
-  IF types <> '[]' THEN
-    -- The kept events of new types stay.
-    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
-    SET e.state = 'discarded', e.error = 'its type was removed from the consumer', e.discarded_by = NULL
-    WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NOT NULL
-      AND NOT json_contains(types, json_quote(e.event_type));
-    SET discarded = row_count();
-
-    DELETE FROM `postbox`.queue_unhandled
-    WHERE consumer = who AND inherit_through IS NULL
-      AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4)))
-      AND NOT EXISTS (
-        SELECT 1
-        FROM `postbox`.queue e FORCE INDEX (queue_state)
-        WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = queue_unhandled.event_type);
-  END IF;
-
-  INSERT INTO `postbox`.queue_operation (at, verb, consumer, selection, events, who)
-  VALUES (utc_timestamp(6), 'set', who, given, discarded, user());
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_mistakes;;
-CREATE PROCEDURE `postbox`.queue_mistakes(
-  who        varbinary(255),
-  caller     binary(16),
-  is_first   boolean,
-  INOUT list longtext CHARACTER SET utf8mb4
-)
-READS SQL DATA
-checking: BEGIN
-  DECLARE name, older, new_name, quoted, arguments, own_database, message text CHARACTER SET utf8mb4;
-  DECLARE running_since datetime(6);
-  DECLARE subscribed, has_late, lacks_relay, has_other_sink, unused boolean DEFAULT FALSE;
-
-  SELECT max(w.started_at), max(c.is_subscribed), max(c.may_replace), max(c.renamed_to), max(n.late_at >= w.started_at)
-  INTO running_since, subscribed, older, new_name, has_late
-  FROM `postbox`.queue_consumer c
-  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
-  LEFT JOIN `postbox`.queue_counter n ON n.consumer = c.consumer
-  WHERE c.consumer = who;
-
-  CALL `postbox`.queue_quote(who, name);
-
-  IF has_late AND new_name IS NULL THEN
-    SET message = concat(
-      'consumer ', name, ' has late events, whose aggregates moved on while they had no handler; they are dead, and block ',
-      'nothing; hint: `postbox events list --consumer ', name, ' --state dead` shows them'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'late', 'subject', '', 'text', message));
-  END IF;
-
-  -- The relay and the other workers of a deploy start at about the same time as this worker.
-  IF running_since > utc_timestamp(6) - INTERVAL 4 SECOND THEN
-    LEAVE checking;
-  END IF;
-
-  IF CAST(new_name AS binary) = who THEN
-    SET message = concat(
-      'consumer ', name, ' was moved to another database, so this worker gets no events; hint: run the worker on that database'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'moved', 'subject', '', 'text', message));
-    LEAVE checking;
-  ELSEIF new_name IS NOT NULL THEN
-    CALL `postbox`.queue_quote(new_name, quoted);
-
-    SET message = concat(
-      'consumer ', name, ' was renamed to ', quoted, ', so this worker gets no events; hint: deploy the new name, or after a ',
-      'rollback run `postbox consumers rename ', quoted, ' ', name, '`'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'old_name', 'subject', new_name, 'text', message));
-    LEAVE checking;
-  END IF;
-
-  IF older IS NOT NULL THEN
-    CALL `postbox`.queue_quote(older, quoted);
-    CALL `postbox`.queue_rename_arguments(who, older, arguments);
-
-    SET own_database = IF(database() REGEXP '^[A-Za-z_][A-Za-z0-9_]*$', database(), concat('`', replace(database(), '`', '``'), '`'));
-    SET message = concat(
-      'consumer ', name, ' is new and waits, because it shares an event type with ', quoted, '; hint: if it has taken over ',
-      'handlers of ', quoted, ', run `postbox consumers rename ', arguments, '`, whose new names must be all that have ',
-      'handlers of ', quoted, ' now; if it is another consumer, run `postbox consumers add ', name, '`; a migration answers ',
-      'the same in every new database with `CALL ', own_database, '.declare_consumer(', quote(CONVERT(who USING utf8mb4)), ', ''{}'')`'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'waits', 'subject', arguments, 'text', message));
-  END IF;
-
-  IF subscribed AND NOT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who AND d.kind = 'file'
-  ) THEN
-    CALL `postbox`.queue_inspect_stream(NULL, has_other_sink, unused, unused, unused, unused);
-  END IF;
-
-  IF has_other_sink THEN
-    SET message = concat(
-      'consumer ', name, ' gets no events, because stream main delivers only to another sink; hint: add a table [receive.',
-      name, '] that reads the broker; or set sink = "queue" under [stream.main] in place of the other sink, and the relay ',
-      'also delivers the events that ', name, ' has missed'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'other_sink', 'subject', '', 'text', message, 'level', 'error'));
-    LEAVE checking;
-  END IF;
-
-  -- A configuration file names the source of a consumer that has not subscribed. A relay or a receiver that has the
-  -- consumer in its configuration renews a declaration.
-  IF subscribed AND NOT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue_declaration d
-    WHERE d.consumer = who
-      AND d.kind IN ('file', 'option')
-      AND d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
-  ) THEN
-    CALL `postbox`.queue_lacks_relay(lacks_relay);
-  END IF;
-
-  IF lacks_relay THEN
-    SET message = concat(
-      'no relay runs, so consumer ', name, ' gets no new events; hint: start this program with `postbox run -- COMMAND`, ',
-      'or run `postbox relay` beside it'
-    );
-    SET list = json_merge_preserve(list, json_object('code', 'no_relay', 'subject', '', 'text', message));
-  END IF;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_may_replace;;
-CREATE PROCEDURE `postbox`.queue_may_replace(who varbinary(255), older varbinary(255), OUT is_possible boolean)
-READS SQL DATA
-deciding: BEGIN
-  DECLARE own, listed, type longtext CHARACTER SET utf8mb4;
-  DECLARE kept longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE is_beside, has_list, has_all, is_last boolean DEFAULT FALSE;
-  DECLARE place int DEFAULT 0;
-  DECLARE beside CURSOR FOR
-    SELECT json_extract(other.options, '$.event_types')
-    FROM `postbox`.queue_declaration mine
-    JOIN `postbox`.queue_declaration other ON json_value(other.options, '$.process') = json_value(mine.options, '$.process')
-    WHERE mine.consumer = who AND other.consumer = older;
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_last = TRUE;
-
-  SELECT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue_consumer c
-    LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
-    WHERE c.consumer = older AND c.renamed_to IS NULL AND (c.is_subscribed OR d.consumer IS NOT NULL)
-  ) INTO is_possible;
-
-  OPEN beside;
-  FETCH beside INTO listed;
-
-  WHILE NOT is_last DO
-    SET is_beside = TRUE,
-      has_list = has_list OR listed IS NOT NULL,
-      has_all = has_all OR listed <=> 'null';
-
-    CALL `postbox`.queue_add_names(kept, listed, NULL);
-    FETCH beside INTO listed;
-  END WHILE;
-  CLOSE beside;
-
-  IF NOT is_possible OR NOT is_beside THEN
-    LEAVE deciding;
-  END IF;
-
-  SET own = (SELECT c.event_types FROM `postbox`.queue_consumer c WHERE c.consumer = who),
-    is_possible = FALSE;
-
-  WHILE has_list AND NOT has_all AND NOT is_possible AND place < json_length(own) DO
-    SET type = json_unquote(json_extract(own, concat('$[', place, ']'))),
-      place = place + 1;
-
-    IF NOT json_contains(kept, json_quote(type)) THEN
-      CALL `postbox`.queue_wants(older, type, is_possible);
-    END IF;
-  END WHILE;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_find_older;;
-CREATE PROCEDURE `postbox`.queue_find_older(who varbinary(255), OUT older varbinary(255))
-READS SQL DATA
-finding: BEGIN
-  DECLARE own_first_us bigint;
-  DECLARE declared_at datetime(6);
-  DECLARE is_answered, is_asked, is_possible boolean;
-  DECLARE candidate varbinary(255);
-  DECLARE shared, most_shared int DEFAULT 0;
-  DECLARE candidates CURSOR FOR
-    SELECT c.consumer
-    FROM `postbox`.queue_consumer c
-    LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
-    WHERE c.consumer <> who AND c.may_replace IS NULL
-    GROUP BY c.consumer
-    HAVING (min(d.first_us) < own_first_us) IS NOT FALSE
-    ORDER BY min(d.first_us), c.consumer;
-  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
-
-  SELECT min(d.first_us), max(d.kind = 'sql') INTO own_first_us, is_answered
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who;
-
-  SET declared_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL own_first_us MICROSECOND;
-
-  -- Until its lease is closed, only that lease shows that an event was applied.
-  SELECT EXISTS (SELECT 1 FROM `postbox`.queue_consumer c WHERE c.consumer = who AND c.may_replace IS NOT NULL)
-    OR EXISTS (SELECT 1 FROM `postbox`.queue_counter n WHERE n.first_applied_at < declared_at)
-    OR EXISTS (SELECT 1 FROM `postbox`.queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at)
-  INTO is_asked;
-
-  IF is_answered OR NOT is_asked THEN
-    LEAVE finding;
-  END IF;
-
-  OPEN candidates;
-  LOOP
-    FETCH candidates INTO candidate;
-    CALL `postbox`.queue_may_replace(who, candidate, is_possible);
-
-    IF is_possible THEN
-      CALL `postbox`.queue_count_shared(who, candidate, shared);
-    END IF;
-
-    IF is_possible AND shared > most_shared THEN
-      SET older = candidate,
-        most_shared = shared;
-    END IF;
-  END LOOP;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_admit;;
-CREATE PROCEDURE `postbox`.queue_admit(who varbinary(255))
-MODIFIES SQL DATA
-admitting: BEGIN
-  DECLARE was_new, ordered, backfilling boolean;
-  DECLARE waited_for, older varbinary(255);
-  DECLARE next_lane binary(16);
-
-  -- A migration can hold the row's lock for long. The next call then tries again.
-  SELECT max(c.is_new), max(c.may_replace), max(c.is_ordered), max(c.is_backfilling), max(c.regroup_from)
-  INTO was_new, waited_for, ordered, backfilling, next_lane
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND (c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL)
-  FOR UPDATE SKIP LOCKED;
-
-  IF was_new IS NULL THEN
-    LEAVE admitting;
-  END IF;
-
-  -- A backfill relies on the lanes in which it has found the events.
-  IF next_lane IS NOT NULL AND NOT backfilling THEN
-    CALL `postbox`.queue_regroup(who, ordered, next_lane);
-  END IF;
-
-  IF was_new OR waited_for IS NOT NULL THEN
-    CALL `postbox`.queue_find_older(who, older);
-  END IF;
-
-  IF was_new AND older IS NULL THEN
-    CALL `postbox`.queue_begin_inheritance(who);
-  END IF;
-
-  UPDATE `postbox`.queue_consumer
-  SET is_new = was_new AND older IS NOT NULL,
-    may_replace = older,
-    regroup_from = next_lane,
-    revision = revision + (NOT older <=> waited_for)
-  WHERE consumer = who;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_apply;;
 CREATE PROCEDURE `postbox`.queue_apply(name varbinary(255), lease_id binary(16), ended datetime(6))
 MODIFIES SQL DATA
 BEGIN
@@ -6096,7 +3010,7 @@ BEGIN
   DELETE FROM `postbox`.queue_lease
   WHERE id = lease_id;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_close;;
+
 CREATE PROCEDURE `postbox`.queue_close(name varbinary(255), lease_id binary(16), verdict varbinary(9))
 MODIFIES SQL DATA
 BEGIN
@@ -6213,7 +3127,495 @@ BEGIN
   DELETE FROM `postbox`.queue_lease
   WHERE id = lease_id;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.dispatch_leases;;
+
+CREATE PROCEDURE `postbox`.queue_lease_lane(
+  name         varbinary(255),
+  this         binary(16),
+  start        bigint,  -- the lane's head
+  lease_id     binary(16),
+  INOUT room   int,     -- the number of events that still fit; becomes 0 when the batch must end
+  INOUT size   int,     -- the number of events in the lease
+  INOUT bytes  bigint,  -- the size of the picked payloads
+  INOUT picked longtext CHARACTER SET utf8mb4,
+  types        longtext CHARACTER SET utf8mb4,  -- see queue_prepare_worker()
+  late         longtext CHARACTER SET utf8mb4,
+  INOUT others longtext CHARACTER SET utf8mb4   -- see queue_pass_over()
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE event_id, event_bytes, first_id, last_id bigint;
+  DECLARE event_state varbinary(9);
+  DECLARE is_passed boolean;
+  DECLARE run CURSOR FOR
+    SELECT e.id, e.state, coalesce(length(e.payload), 0),
+      types IS NOT NULL AND e.state <> 'dead' AND length(e.event_type) > 0
+        AND NOT json_contains(types, json_quote(e.event_type))
+    FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+    WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
+    ORDER BY e.id
+    LIMIT room;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET event_state = NULL;
+
+  IF late <> '[]' THEN
+    CALL `postbox`.queue_return_lane(name, this, late);
+    SET start = 0;
+  END IF;
+
+  OPEN run;
+  events: WHILE room > 0 DO
+    FETCH run INTO event_id, event_state, event_bytes, is_passed;
+
+    IF event_state IS NULL OR event_state = 'dead' OR is_passed THEN
+      LEAVE events;
+    ELSEIF size > 0 AND (event_state = 'suspect' OR bytes + event_bytes > 16777216) THEN
+      -- A suspect event runs alone, and only a lease's first event may take the payloads beyond 16 MiB.
+      SET room = 0;
+    ELSE
+      SET first_id = coalesce(first_id, event_id),
+        last_id = event_id,
+        size = size + 1,
+        bytes = bytes + event_bytes,
+        room = IF(event_state = 'suspect', 0, room - 1),
+        picked = concat(picked, ',["', hex(this), '",', event_id, ']');
+    END IF;
+  END WHILE;
+  CLOSE run;
+
+  IF first_id IS NOT NULL THEN
+    UPDATE `postbox`.queue_lane
+    SET state = 'leased', head = first_id, last = last_id, lease = lease_id, due_at = NULL
+    WHERE consumer = name AND lane = this;
+  ELSEIF is_passed THEN
+    CALL `postbox`.queue_pass_over(name, this, event_id, NULL, others);
+
+    -- Each such event counts as 32 KiB, so that one call passes over about 500 at most.
+    SET bytes = bytes + 32768;
+    SET room = IF(bytes < 16777216, room, 0);
+  ELSEIF room > 0 THEN
+    -- The lane's first event arrived dead, so the lane must stop being due.
+    CALL `postbox`.queue_advance(name, this);
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_lease_run(
+  name         varbinary(255),
+  this         binary(16),
+  start        bigint,
+  lease_id     binary(16),
+  INOUT room   int,
+  INOUT size   int,
+  INOUT bytes  bigint,
+  INOUT picked longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+leasing: BEGIN
+  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE own_rate varbinary(16);
+  DECLARE size_before int DEFAULT size;
+  DECLARE allowed int;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
+
+  CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
+
+  IF late IS NULL THEN
+    SET room = 0;
+    LEAVE leasing;
+  END IF;
+
+  SELECT c.rate INTO own_rate
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = name;
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+    SET room = least(room, allowed);
+  END IF;
+
+  CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_spend(name, size - size_before, from_us, interval_us);
+  END IF;
+
+  -- take() would choose this lane again.
+  IF others <> '[]' THEN
+    CALL `postbox`.queue_advance(name, this);
+    SET room = 0;
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_prepare_worker(
+  who       varbinary(255),
+  caller    binary(16),
+  OUT types longtext CHARACTER SET utf8mb4,
+  OUT late  longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE has_list, has_unhandled, waits, paused, is_complete boolean;
+  DECLARE present, known bigint;
+  DECLARE started datetime(6);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  SET late = '[]';
+
+  SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL,
+    c.is_paused OR c.paused_until > utc_timestamp(6),
+    w.revision, w.event_types, w.started_at,
+    EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who)
+  INTO has_list, present, waits, paused, known, types, started, has_unhandled
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+  WHERE c.consumer = who;
+
+  IF waits THEN
+    CALL `postbox`.queue_admit(who);
+
+    SELECT c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL, TRUE INTO waits, has_unhandled
+    FROM `postbox`.queue_consumer c
+    WHERE c.consumer = who;
+  END IF;
+
+  IF has_list IS NOT TRUE THEN
+    SET types = NULL;
+  ELSEIF caller IS NULL THEN
+    CALL `postbox`.queue_types_of(who, NULL, types);
+  ELSEIF (known = present) IS NOT TRUE THEN
+    CALL `postbox`.queue_types_of(who, caller, types);
+    CALL `postbox`.queue_find_aside(who);
+    SET has_unhandled = TRUE;
+
+    UPDATE `postbox`.queue_worker
+    SET event_types = types, revision = present
+    WHERE consumer = who AND id = caller;
+  END IF;
+
+  IF has_unhandled THEN
+    CALL `postbox`.queue_returning(who, types, started, late);
+  END IF;
+
+  IF waits OR paused THEN
+    SET late = NULL;
+  ELSEIF late <> '[]' THEN
+    CALL `postbox`.queue_inherit_page(who, late, is_complete);
+    SET late = IF(is_complete, late, NULL);
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_lease_due(
+  name         varbinary(255),
+  taker        binary(16),
+  slots        int,                            -- the number of handlers that the worker can start at once
+  max          int,
+  batch        int,                            -- the most events in one lease
+  term_ms      bigint,                         -- the duration of a lease
+  INOUT picked longtext CHARACTER SET utf8mb4  -- the events' keys; see queue_lease_lane()
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE lease_id, this binary(16);
+  DECLARE taken, room, size int DEFAULT 0;
+  DECLARE start, bytes bigint DEFAULT 0;
+  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
+  DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
+  DECLARE own_rate varbinary(16);
+  DECLARE allowed, leased int DEFAULT 0;
+  DECLARE from_us bigint;
+  DECLARE interval_us double;
+  DECLARE types, late, others, refusals longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET this = NULL;
+
+  CALL `postbox`.queue_prepare_worker(name, taker, types, late);
+  SET is_last = late IS NULL;
+
+  IF late <> '[]' AND max > 0 THEN
+    CALL `postbox`.queue_return(name, late, max);
+  END IF;
+
+  SELECT w.refused, coalesce(w.rate, c.rate),
+    EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lease s
+      WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
+    )
+  INTO refusals, own_rate, has_trial
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = taker
+  WHERE c.consumer = name;
+
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
+
+    SET max = least(max, slots, allowed);
+    SET batch = least(batch, allowed DIV greatest(max, 1));
+  END IF;
+
+  WHILE taken < max AND bytes < 16777216 AND NOT is_last DO
+    SET lease_id = unhex(replace(uuid(), '-', '')),
+      room = batch,
+      size = 0,
+      trial = FALSE;
+
+    -- Fill one lease from the lanes that have been due for longest.
+    WHILE room > 0 AND NOT is_last DO
+      SELECT l.lane, l.head, l.due_at, e.last_outcome <=> 'abandoned',
+        refusals IS NOT NULL AND e.state IN ('new', 'suspect')
+          AND json_contains(refusals, json_quote(concat(e.schema_version, ' ', e.event_type)))
+      INTO this, start, due_from, is_abandoned, is_refused
+      FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+      LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+      WHERE l.consumer = name AND l.due_at BETWEEN due_from AND utc_timestamp(6)
+        AND NOT (has_trial AND e.last_outcome <=> 'abandoned')
+        AND (others = '[]' OR json_contains(others, json_quote(concat(e.schema_version, ' ', e.event_type))) IS NOT TRUE)
+      ORDER BY l.due_at
+      LIMIT 1;
+
+      -- A trial needs a free slot, and the worker takes nothing else until it has one.
+      SET is_last = this IS NULL OR is_abandoned AND taken >= slots;
+
+      IF NOT is_last AND is_refused THEN
+        CALL `postbox`.queue_pass_over(name, this, start, NULL, others);
+
+        -- As in queue_lease_lane().
+        SET bytes = bytes + 32768;
+        SET is_last = bytes >= 16777216;
+      ELSEIF NOT is_last THEN
+        SET trial = is_abandoned AND size = 0;
+        CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
+      END IF;
+    END WHILE;
+
+    IF size > 0 THEN
+      INSERT INTO `postbox`.queue_lease (id, consumer, events, worker, taken_at, is_trial, expires_at)
+      VALUES (
+        lease_id, name, size, taker, utc_timestamp(6), trial, utc_timestamp(6) + INTERVAL term_ms * 1000 MICROSECOND
+      );
+
+      SET taken = taken + 1,
+        leased = leased + size,
+        has_trial = has_trial OR trial;
+    END IF;
+  END WHILE;
+
+  IF own_rate IS NOT NULL THEN
+    CALL `postbox`.queue_spend(name, leased, from_us, interval_us);
+  END IF;
+
+  -- A worker that ends when the queue is empty must not wait for its next heartbeat.
+  IF taken = 0 THEN
+    CALL `postbox`.queue_wake(name);
+  END IF;
+
+  -- Retention runs about once per 500 events or calls, and so needs no scheduler.
+  IF rand() * 500 < taken * batch + 1 THEN
+    CALL `postbox`.queue_expire(name);
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.is_drained(name varchar(256) CHARACTER SET utf8mb4)
+READS SQL DATA
+BEGIN
+  DECLARE who varbinary(1024) DEFAULT name;
+
+  CALL `postbox`.queue_begin();
+
+  SELECT c.is_paused
+    OR (c.paused_until > utc_timestamp(6)) IS TRUE
+    OR c.regroup_from IS NULL
+    -- No lane is due. The margin covers an event that a conflict has deferred.
+    AND NOT EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lane l
+      WHERE l.consumer = who AND l.due_at <= utc_timestamp(6) + INTERVAL 100000 MICROSECOND
+    )
+    -- No lease is about to release its lanes.
+    AND NOT EXISTS (
+      SELECT 1
+      FROM `postbox`.queue_lease s
+      WHERE s.consumer = who
+        AND (
+          s.state <> 'open'
+          OR s.outcome IS NOT NULL
+          OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
+        )
+    ) AS is_drained
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who;
+
+  COMMIT;
+END;;
+
+CREATE PROCEDURE `postbox`.subscribe(name text CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who blob DEFAULT name;
+
+  -- `main` is the name of the stream, and commands take either kind of name.
+  IF who IS NULL
+    OR length(who) NOT BETWEEN 1 AND 100
+    OR name REGEXP '^[[:space:]]|[[:space:]]$|[[:cntrl:]]'
+    OR who = 'main'
+  THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the consumer must be a name of 1 to 100 bytes other than main, without spaces around it';
+  END IF;
+
+  -- The lower ids are for inherited events.
+  INSERT INTO `postbox`.queue_receiver (consumer, last_id)
+  VALUES (who, 100000000000)
+  ON DUPLICATE KEY UPDATE consumer = consumer;
+
+  INSERT INTO `postbox`.queue_consumer
+    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
+  VALUES (who, 300, 1000, 300000, 5000, TRUE, 'whole', TRUE, TRUE)
+  ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_check_option(given longtext CHARACTER SET utf8mb4, name text CHARACTER SET utf8mb4)
+NO SQL
+BEGIN
+  DECLARE exact blob DEFAULT name;
+  DECLARE value, item, label longtext CHARACTER SET utf8mb4;
+  DECLARE problem text CHARACTER SET utf8mb4;
+  DECLARE is_valid boolean DEFAULT FALSE;
+  DECLARE place int DEFAULT 0;
+
+  -- The ranges are those of the configuration file.
+  DECLARE lowest bigint DEFAULT CASE exact WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
+  DECLARE highest bigint DEFAULT CASE exact
+    WHEN 'attempts_max' THEN 1000000
+    WHEN 'backoff_ms' THEN 86400000
+    WHEN 'backoff_max_ms' THEN 2592000000
+    WHEN 'lease_ms' THEN 3600000
+    WHEN 'timeout_ms' THEN 2000000000
+  END;
+
+  IF highest IS NULL AND exact NOT IN ('dead_blocks', 'rate', 'order', 'worker', 'process', 'event_types', 'topics') THEN
+    SET problem = concat('unknown option ', left(name, 18),
+      '; hint: use event_types, topics, rate, order, attempts_max, backoff_ms, lease_ms or dead_blocks');
+    SET problem = left(problem, 128);
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
+  END IF;
+
+  SET value = json_extract(given, concat('$.', name));
+
+  IF highest IS NOT NULL THEN
+    SET problem = concat('a whole number from ', lowest, ' to ', highest),
+      is_valid = IF(value REGEXP '^[0-9]{1,10}$', value, NULL) BETWEEN lowest AND highest;
+  ELSEIF exact = 'dead_blocks' THEN
+    SET problem = 'true or false',
+      is_valid = value IN ('true', 'false');
+  ELSEIF exact = 'rate' THEN
+    SET problem = 'a number of events and a unit, such as 14/s, 3000/m or 500/h',
+      is_valid = json_unquote(value) REGEXP '(?-i)^(([1-9][0-9]{0,5}|1000000)/[smh])$' OR value = 'null';
+  ELSEIF exact = 'order' THEN
+    SET problem = 'arrival or none',
+      is_valid = CAST(value AS binary) IN ('"arrival"', '"none"', 'null');
+  ELSEIF exact IN ('worker', 'process') THEN
+    SET problem = 'a UUID',
+      is_valid = value REGEXP '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
+  ELSE
+    SET problem = 'null, or an array of 1 to 1000 full names of up to 255 characters',
+      is_valid = value = 'null' OR json_type(value) = 'ARRAY' AND json_length(value) BETWEEN 1 AND 1000;
+
+    -- A pattern would match no event type, and so drop the events that it was meant for.
+    WHILE is_valid AND value <> 'null' AND place < json_length(value) DO
+      SET item = json_extract(value, concat('$[', place, ']')),
+        label = json_unquote(item),
+        place = place + 1;
+
+      SET is_valid = json_type(item) = 'STRING'
+        AND char_length(label) BETWEEN 1 AND 255
+        AND label NOT REGEXP '^[[:space:]]|[[:space:]]$'
+        AND (exact = 'topics' OR label NOT REGEXP '[*]|[#]$|(^|[.])>$');
+    END WHILE;
+
+    IF exact <> 'topics' AND label REGEXP '[*]|[#]$|(^|[.])>$' THEN
+      SET problem = 'full names, and no patterns';
+    END IF;
+  END IF;
+
+  IF is_valid IS NOT TRUE THEN
+    SET problem = left(concat(name, ' must be ', problem, ', but has ', coalesce(item, value, 'no value')), 128);
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT = problem;
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.declare_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+declaring: BEGIN
+  DECLARE who blob DEFAULT name;
+  DECLARE caller binary(16);
+  DECLARE listed, item longtext CHARACTER SET utf8mb4;
+  DECLARE is_renamed, is_listed, blocks boolean;
+  DECLARE place int DEFAULT 0;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  CALL `postbox`.queue_check_options(given);
+
+  SET caller = unhex(replace(json_unquote(json_extract(given, '$.worker')), '-', '')),
+    listed = json_extract(given, '$.event_types');
+  SET listed = nullif(listed, 'null');
+
+  IF caller IS NOT NULL AND json_contains_path(given, 'one', '$.lease_ms') THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'a worker cannot set lease_ms, which holds for the whole consumer; hint: declare it without the key worker';
+  END IF;
+
+  SELECT count(c.renamed_to) > 0, count(d.kind) > 0 OR max(c.is_subscribed) IS TRUE INTO is_renamed, is_listed
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer AND d.kind = 'file'
+  WHERE c.consumer = who;
+
+  -- An old replica must still start. It gets no events.
+  IF is_renamed THEN
+    LEAVE declaring;
+  ELSEIF NOT is_listed THEN
+    -- This takes the consumer's lock, for which the stream would wait until the caller commits.
+    CALL `postbox`.subscribe(name);
+  END IF;
+
+  -- For a path that is absent, json_contains() returns null on MySQL, and 0 on MariaDB.
+  IF json_contains_path(given, 'one', '$.dead_blocks') THEN
+    SET blocks = json_contains(given, 'true', '$.dead_blocks');
+  END IF;
+
+  UPDATE `postbox`.queue_consumer c
+  SET c.attempts_max = coalesce(json_value(given, '$.attempts_max') + 0, c.attempts_max),
+    c.backoff_ms = coalesce(json_value(given, '$.backoff_ms') + 0, c.backoff_ms),
+    c.backoff_max_ms = coalesce(json_value(given, '$.backoff_max_ms') + 0, c.backoff_max_ms),
+    c.lease_ms = coalesce(json_value(given, '$.lease_ms') + 0, c.lease_ms),
+    c.dead_blocks = coalesce(blocks, c.dead_blocks),
+    c.rate = IF(json_contains_path(given, 'one', '$.rate'), nullif(json_value(given, '$.rate'), 'null'), c.rate),
+    c.may_replace = NULL
+  WHERE c.consumer = who AND caller IS NULL;
+
+  -- A worker has 15 seconds for its first heartbeat.
+  REPLACE INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    who, coalesce(caller, unhex(replace(uuid(), '-', ''))), IF(caller IS NULL, 'sql', 'worker'),
+    given, now_us, now_us, now_us + IF(caller IS NULL, 0, 15000000)
+  );
+
+  UPDATE `postbox`.queue_consumer c
+  SET c.event_types = coalesce(c.event_types, listed), c.revision = c.revision + 1
+  WHERE c.consumer = who;
+
+  CALL `postbox`.queue_choose_order(who);
+
+  WHILE place < json_length(listed) DO
+    -- MariaDB compares strings with their escapes, so each type must be spelled as json_quote() spells it.
+    SET item = json_quote(json_unquote(json_extract(listed, concat('$[', place, ']')))),
+      place = place + 1;
+
+    UPDATE `postbox`.queue_consumer c
+    SET c.event_types = json_merge_preserve(c.event_types, item)
+    WHERE c.consumer = who AND NOT json_contains(c.event_types, item);
+  END WHILE;
+END;;
+
 CREATE PROCEDURE `postbox`.dispatch_leases(
   consumer    varchar(256) CHARACTER SET utf8mb4,
   worker      varchar(37) CHARACTER SET utf8mb4,
@@ -6232,7 +3634,7 @@ BEGIN
   DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
   DECLARE types, late, notices, reason, obstacle longtext CHARACTER SET utf8mb4;
   DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, must_wait, waits, drained boolean DEFAULT FALSE;
+  DECLARE paused, is_fresh, revised, is_time, must_warn, may_end, must_wait, waits, drained boolean DEFAULT FALSE;
 
   IF (
     max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
@@ -6252,11 +3654,10 @@ BEGIN
     SELECT c.lease_ms, c.is_paused OR (c.paused_until > utc_timestamp(6)) IS TRUE,
       IF(c.paused_until > utc_timestamp(6), c.pause_reason, NULL),
       c.may_replace IS NOT NULL,
-      c.refuses_commit OR json_contains(report, '{"strict": true}'),
       w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
       w.id IS NULL OR w.revision <> c.revision,
       to_seconds(w.seen_at) DIV 5 < to_seconds(utc_timestamp(6)) DIV 5
-    INTO term_ms, paused, reason, waits, refuses, is_fresh, revised, is_time
+    INTO term_ms, paused, reason, waits, is_fresh, revised, is_time
     FROM `postbox`.queue_consumer c
     LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
     WHERE c.consumer = who;
@@ -6345,7 +3746,7 @@ BEGIN
       IF(p.n = 1, NULL, `postbox`.queue_uuid(e.event_id)) AS event_id,
       e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
       e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
-      refuses AS refuses_commit,
+      TRUE AS refuses_commit,  -- the libraries of release 0.7.0 count the columns
       IF(p.n = 1, summary, concat(
         '{"published_at": "', date_format(coalesce(e.published_at, e.received_at), '%Y-%m-%dT%H:%i:%s.%fZ'),
         '", "is_backfill": ', IF(e.is_backfill, 'true', 'false'),
@@ -6364,83 +3765,470 @@ BEGIN
     COMMIT;
   END;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_wake;;
-CREATE PROCEDURE `postbox`.queue_wake(who varbinary(255))
-MODIFIES SQL DATA
-waking: BEGIN
-  DECLARE rests_at datetime(6);
-  DECLARE this binary(16);
-  DECLARE type longtext CHARACTER SET utf8mb4;
-  DECLARE version int;
-  DECLARE rests boolean;
 
-  LOOP
-    CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
-
-    IF rests_at IS NULL THEN
-      LEAVE waking;
-    END IF;
-
-    CALL `postbox`.queue_may_rest(who, type, version, this, rests);
-
-    IF NOT rests THEN
-      UPDATE `postbox`.queue_lane FORCE INDEX (queue_lane_due)
-      SET due_at = utc_timestamp(6)
-      WHERE consumer = who AND due_at = rests_at
-      ORDER BY lane
-      LIMIT 1000;
-    END IF;
-  END LOOP;
-END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_lease_run;;
-CREATE PROCEDURE `postbox`.queue_lease_run(
-  name         varbinary(255),
-  this         binary(16),
-  start        bigint,
-  lease_id     binary(16),
-  INOUT room   int,
-  INOUT size   int,
-  INOUT bytes  bigint,
-  INOUT picked longtext CHARACTER SET utf8mb4
+CREATE PROCEDURE `postbox`.fail_lease(
+  lease   varchar(37) CHARACTER SET utf8mb4,
+  kind    varbinary(10),
+  code    blob,
+  number  int,
+  reason  longtext CHARACTER SET utf8mb4,
+  seconds double
 )
 MODIFIES SQL DATA
-leasing: BEGIN
-  DECLARE types, late, others longtext CHARACTER SET utf8mb4 DEFAULT '[]';
-  DECLARE own_rate varbinary(16);
-  DECLARE size_before int DEFAULT size;
-  DECLARE allowed int;
-  DECLARE from_us bigint;
-  DECLARE interval_us double;
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE lease_id binary(16) DEFAULT `postbox`.id_of(lease);
+  DECLARE outcome varchar(10) CHARACTER SET utf8mb4 DEFAULT 'deferred';
+  DECLARE note text CHARACTER SET utf8mb4;
+  DECLARE is_dead boolean DEFAULT FALSE;
+  DECLARE delay double DEFAULT 0.02;
+  DECLARE total bigint;
 
-  CALL `postbox`.queue_prepare_worker(name, NULL, types, late);
+  -- After a deadlock, or MariaDB's conflict under snapshot isolation, the server has ended the transaction by itself.
+  DECLARE is_rolled_back boolean DEFAULT (number IN (1213, 1020)) IS TRUE;
 
-  IF late IS NULL THEN
-    SET room = 0;
-    LEAVE leasing;
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the kind is unknown';
+
+  ELSEIF kind = 'not_begun' THEN
+    BEGIN END;
+
+  ELSEIF kind = 'external' THEN
+    -- Nothing was rolled back, so no retry is free.
+    SET outcome = 'failed';
+
+  ELSEIF (kind = 'ended' OR code = 'PB014' OR number = 30014) AND NOT is_rolled_back THEN
+    SET outcome = 'ended';
+
+  ELSEIF is_rolled_back OR code = '40001' THEN
+    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
+    CALL `postbox`.queue_count_conflict(lease_id, total);
+    SET delay = IF(total < 50, delay, 0.1),
+      note = IF(total MOD 50 = 0, concat('the event has had ', total, ' conflicts'), NULL);
+
+  ELSEIF kind = 'stale' THEN
+    -- The handler may expect a version that never returns, so each attempt has only five free retries.
+    CALL `postbox`.queue_count_conflict(lease_id, total);
+    SET outcome = IF(total MOD 6 = 0, 'failed', 'deferred');
+
+  ELSEIF kind = 'later' THEN
+    SET delay = least(greatest(coalesce(seconds, 0), 0), 2592000);
+    CALL `postbox`.queue_postpone(lease_id, code, delay);
+
+  ELSEIF kind = 'pause' THEN
+    SET delay = 0;
+    CALL `postbox`.queue_pause(lease_id, least(greatest(coalesce(seconds, 0), 0), 2592000), reason);
+    COMMIT;
+
+  ELSEIF kind = 'permanent' THEN
+    SET outcome = 'dead';
+
+  ELSEIF kind = 'unhandled' THEN
+    SET outcome = 'unhandled';
+    CALL `postbox`.queue_note_refusal(lease_id);
+
+  ELSE
+    SET outcome = 'failed';
+    CALL `postbox`.queue_timeout_hint(lease_id, note);
   END IF;
 
-  SELECT c.rate INTO own_rate
-  FROM `postbox`.queue_consumer c
-  WHERE c.consumer = name;
+  -- After end_lease(), any worker's sweep may delete the lease.
+  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
+  CALL `postbox`.end_lease(lease, outcome, coalesce(concat(left(reason, 3700), '; ', note), reason, note), delay);
 
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_allowance(name, own_rate, allowed, from_us, interval_us);
-    SET room = least(room, allowed);
+  -- end_lease() may have waited for a commit that was still in flight, and has applied the events.
+  CALL `postbox`.queue_predict_death(lease_id, outcome, is_dead);
+
+  SELECT outcome, note, is_dead;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_resolve(name varbinary(255), this binary(16), event bigint, verb varbinary(7))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE event_state varbinary(9);
+  DECLARE seq bigint;
+  DECLARE raw, has_place, leased boolean DEFAULT FALSE;
+  DECLARE changed int DEFAULT 1;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
+
+  -- Take the consumer's lock. The value is not used.
+  SELECT r.last_id INTO seq
+  FROM `postbox`.queue_receiver r
+  WHERE r.consumer = name
+  FOR UPDATE;
+
+  SELECT l.lease IS NOT NULL INTO leased
+  FROM `postbox`.queue_lane l
+  WHERE l.consumer = name AND l.lane = this;
+
+  -- An event that has stepped aside keeps its place until a newer one overtakes it.
+  SELECT e.state, e.is_raw, e.aggregate_seq,
+    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome <=> 'unhandled'
+  INTO event_state, raw, seq, has_place
+  FROM `postbox`.queue e
+  WHERE e.consumer = name AND e.lane = this AND e.id = event;
+
+  IF event_state IS NULL OR has_place AND leased THEN
+    -- The event is gone, or a handler may be applying it.
+    SET changed = 0;
+
+  ELSEIF verb = 'discard' THEN
+    UPDATE `postbox`.queue
+    SET state = 'discarded'
+    WHERE consumer = name AND lane = this AND id = event;
+
+  ELSEIF has_place OR raw THEN
+    -- An undecodable message goes back to the receiver.
+    UPDATE `postbox`.queue
+    SET state = IF(is_raw, 'reread', 'suspect'), reason = NULL, attempts = 0, retry_at = NULL
+    WHERE consumer = name AND lane = this AND id = event;
+
+    IF event_state = 'aside' THEN
+      INSERT INTO `postbox`.queue_lane (consumer, lane, head)
+      VALUES (name, this, event)
+      ON DUPLICATE KEY UPDATE head = least(head, event);
+    END IF;
+
+  ELSEIF event_state = 'early' THEN
+    -- The missing sequence numbers before the event are given up.
+    CALL `postbox`.queue_promote(name, this, seq, changed);
+
+  ELSE
+    -- The lane may have moved past a skipped or discarded event, so the event goes to its end.
+    UPDATE `postbox`.queue
+    SET reason = NULL
+    WHERE consumer = name AND lane = this AND id = event;
+
+    CALL `postbox`.queue_append(name, this, event, 'suspect');
   END IF;
 
-  CALL `postbox`.queue_lease_lane(name, this, start, lease_id, room, size, bytes, picked, types, late, others);
-
-  IF own_rate IS NOT NULL THEN
-    CALL `postbox`.queue_spend(name, size - size_before, from_us, interval_us);
-  END IF;
-
-  -- take() would choose this lane again.
-  IF others <> '[]' THEN
+  IF has_place AND NOT leased THEN
     CALL `postbox`.queue_advance(name, this);
-    SET room = 0;
+  END IF;
+
+  SELECT changed;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_wants_all(who varbinary(255), counts_replaced boolean, OUT wants_all boolean)
+READS SQL DATA
+SELECT count(*) > 0 INTO wants_all
+FROM `postbox`.queue_wanted w
+WHERE w.consumer = who AND w.with_replaced = counts_replaced AND w.wants_all;;
+
+CREATE PROCEDURE `postbox`.queue_types_of(who varbinary(255), caller binary(16), OUT types longtext CHARACTER SET utf8mb4)
+READS SQL DATA
+finding: BEGIN
+  DECLARE items longtext CHARACTER SET utf8mb4;
+  DECLARE has_more boolean;       -- the queue can have types that the present lists lack
+  DECLARE is_configured boolean;  -- a file or SQL has a list
+  DECLARE wants_all boolean;
+  DECLARE lists CURSOR FOR
+    SELECT d.options
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND (d.kind = 'worker' OR d.replaced_us IS NULL);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET items = NULL;
+
+  SELECT json_extract(d.options, '$.event_types') INTO items
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who AND d.declarer = caller;
+
+  IF items IS NOT NULL THEN
+    SET types = IF(items = 'null', NULL, '[]');
+    CALL `postbox`.queue_add_names(types, items, NULL);
+    LEAVE finding;
+  END IF;
+
+  SELECT max(d.kind = 'worker' OR d.replaced_us IS NOT NULL),
+    max(d.kind <> 'worker' AND json_contains_path(d.options, 'one', '$.event_types'))
+  INTO has_more, is_configured
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who;
+
+  IF has_more IS NOT TRUE OR caller IS NOT NULL AND NOT is_configured THEN
+    LEAVE finding;
+  END IF;
+
+  SET types = '[]';
+
+  OPEN lists;
+  REPEAT
+    FETCH lists INTO items;
+    CALL `postbox`.queue_add_names(types, json_extract(items, '$.event_types'), NULL);
+  UNTIL items IS NULL END REPEAT;
+  CLOSE lists;
+
+  CALL `postbox`.queue_wants_all(who, FALSE, wants_all);
+  SET types = IF(wants_all, NULL, nullif(types, '[]'));
+END;;
+
+CREATE PROCEDURE `postbox`.queue_narrow(
+  who           varbinary(255),
+  path          varchar(20) CHARACTER SET utf8mb4,
+  kept          longtext CHARACTER SET utf8mb4,
+  INOUT missing longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE caller binary(16);
+  DECLARE items, list, together longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE is_configured, is_replaced, is_chosen, is_open boolean DEFAULT FALSE;
+  DECLARE declarations CURSOR FOR
+    SELECT d.declarer, d.options, d.kind IN ('file', 'option'), d.replaced_us IS NOT NULL
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who
+    FOR UPDATE;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET caller = NULL;
+
+  OPEN declarations;
+  narrowing: LOOP
+    FETCH declarations INTO caller, items, is_configured, is_replaced;
+    SET items = json_extract(items, path);
+
+    IF caller IS NULL THEN
+      LEAVE narrowing;
+    ELSEIF items IS NULL AND NOT is_replaced THEN
+      SET is_open = is_open OR is_configured;
+      ITERATE narrowing;
+    END IF;
+
+    SET list = IF(items = 'null', kept, '[]');
+    CALL `postbox`.queue_add_names(list, items, kept);
+
+    UPDATE `postbox`.queue_declaration d
+    SET d.options = json_set(d.options, path, json_extract(list, '$'))
+    WHERE d.consumer = who AND d.declarer = caller;
+
+    IF path = '$.event_types' OR NOT is_replaced THEN
+      CALL `postbox`.queue_add_names(together, list, NULL);
+      SET is_chosen = is_chosen OR NOT is_configured;
+    END IF;
+  END LOOP;
+  CLOSE declarations;
+
+  IF json_length(together) = json_length(kept) AND (is_chosen OR NOT is_open) THEN
+    SET missing = json_remove(missing, path);
   END IF;
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_mark_overtaken;;
+
+CREATE PROCEDURE `postbox`.set_consumer(name text CHARACTER SET utf8mb4, given longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE who blob DEFAULT name;
+  DECLARE types, patterns longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE missing longtext CHARACTER SET utf8mb4 DEFAULT given;  -- what the existing declarations cannot express
+  DECLARE is_known, has_file boolean;
+  DECLARE discarded bigint DEFAULT 0;
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  CALL `postbox`.queue_check_options(given);
+  CALL `postbox`.queue_add_names(types, json_extract(given, '$.event_types'), NULL);
+  CALL `postbox`.queue_add_names(patterns, json_extract(given, '$.topics'), NULL);
+
+  IF json_length(given) = 0 OR json_length(given) <> (types <> '[]') + (patterns <> '[]') THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
+      MESSAGE_TEXT = 'the options must have a list in event_types or topics, and no other key';
+  END IF;
+
+  -- The locks come first. A plain read would take a snapshot, and MariaDB can refuse to lock a row that is newer than that.
+  SELECT count(*) INTO is_known
+  FROM `postbox`.queue_receiver r
+  WHERE r.consumer = who
+  FOR UPDATE;
+
+  SELECT count(*) > 0 AND is_known INTO is_known
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND c.renamed_to IS NULL
+  FOR UPDATE;
+
+  IF NOT is_known THEN
+    SIGNAL SQLSTATE 'PB011' SET MYSQL_ERRNO = 30011,
+      MESSAGE_TEXT =
+        'there is no such consumer; hint: in a migration that also runs on new databases, call declare_consumer() first';
+  END IF;
+
+  IF patterns <> '[]' THEN
+    CALL `postbox`.queue_narrow(who, '$.topics', patterns, missing);
+
+    SELECT count(*) > 0 INTO has_file
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL;
+
+    -- The routes of an earlier file would still bring events under these topics.
+    UPDATE `postbox`.queue_declaration d
+    SET d.options = json_remove(d.options, '$.routes')
+    WHERE d.consumer = who AND d.replaced_us IS NOT NULL AND has_file;
+  END IF;
+
+  IF types <> '[]' THEN
+    CALL `postbox`.queue_narrow(who, '$.event_types', types, missing);
+  END IF;
+
+  -- A declaration in SQL outlasts every later file, so none is added if the others already give these lists.
+  IF json_length(missing) > 0 THEN
+    INSERT INTO `postbox`.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+    VALUES (who, unhex(replace(uuid(), '-', '')), 'sql', missing, now_us, now_us, now_us);
+  END IF;
+
+  UPDATE `postbox`.queue_consumer c
+  SET c.revision = c.revision + 1, c.event_types = IF(types = '[]', c.event_types, types)
+  WHERE c.consumer = who;
+
+  IF types <> '[]' THEN
+    -- The kept events of new types stay.
+    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
+    SET e.state = 'discarded', e.reason = 'type_removed', e.error = 'its type was removed from the consumer',
+      e.discarded_by = NULL
+    WHERE e.consumer = who AND e.state = 'aside' AND e.reason = 'no_handler'
+      AND NOT json_contains(types, json_quote(e.event_type));
+    SET discarded = row_count();
+
+    DELETE FROM `postbox`.queue_unhandled
+    WHERE consumer = who AND inherit_through IS NULL
+      AND NOT json_contains(types, json_quote(CONVERT(event_type USING utf8mb4)))
+      AND NOT EXISTS (
+        SELECT 1
+        FROM `postbox`.queue e FORCE INDEX (queue_state)
+        WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = queue_unhandled.event_type);
+  END IF;
+
+  INSERT INTO `postbox`.queue_operation (at, verb, consumer, selection, events, who)
+  VALUES (utc_timestamp(6), 'set', who, given, discarded, user());
+END;;
+
+CREATE PROCEDURE `postbox`.queue_drop_type(who varbinary(255), type varbinary(1020))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE events_max int DEFAULT 2000;
+  DECLARE dropped int;
+  DECLARE has_more boolean;
+
+  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
+  SELECT who, e.event_id, type, utc_timestamp(6)
+  FROM `postbox`.queue e FORCE INDEX (queue_state)
+  WHERE e.consumer = who AND e.state = 'aside' AND NOT (e.reason <=> 'no_handler') AND CAST(e.event_type AS binary) = type
+  ORDER BY e.lane, e.aggregate_seq, e.id
+  LIMIT events_max;
+
+  DELETE FROM `postbox`.queue
+  WHERE consumer = who AND state = 'aside' AND NOT (reason <=> 'no_handler') AND CAST(event_type AS binary) = type
+  ORDER BY lane, aggregate_seq, id
+  LIMIT events_max;
+  SET dropped = row_count();
+
+  CALL `postbox`.queue_count(who, 0, dropped);
+
+  SELECT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue e FORCE INDEX (queue_state)
+    WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = type)
+  INTO has_more;
+
+  DELETE FROM `postbox`.queue_unhandled
+  WHERE consumer = who AND event_type = type AND NOT has_more;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_pass_over(
+  who          varbinary(255),
+  this         binary(16),
+  event        bigint,
+  report       mediumtext CHARACTER SET utf8mb4,
+  INOUT others longtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+passing: BEGIN
+  DECLARE type longtext CHARACTER SET utf8mb4;
+  DECLARE event_uuid binary(16);
+  DECLARE version int;
+  DECLARE gets_type, has_handler, has_taker boolean;
+  DECLARE is_wanted, is_kept, may_wait, steps_aside, rests boolean DEFAULT FALSE;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SELECT e.event_id, e.event_type, e.schema_version,
+    coalesce(c.event_types, '[]') = '[]' OR json_contains(c.event_types, json_quote(e.event_type))
+  INTO event_uuid, type, version, may_wait
+  FROM `postbox`.queue e FORCE INDEX (PRIMARY)
+  JOIN `postbox`.queue_consumer c ON c.consumer = e.consumer
+  WHERE e.consumer = who AND e.lane = this AND e.id = event;
+
+  CALL `postbox`.queue_find_takers(who, type, version, gets_type, has_handler, has_taker);
+
+  IF has_taker AND report IS NULL THEN
+    SET others = json_merge_preserve(others, json_quote(concat(version, ' ', type)));
+    LEAVE passing;
+  END IF;
+
+  CALL `postbox`.queue_wants(who, type, is_wanted);
+
+  IF NOT is_wanted THEN
+    CALL `postbox`.queue_is_new_type(type, is_kept);
+  END IF;
+
+  IF is_kept THEN
+    UPDATE `postbox`.queue
+    SET state = 'aside', reason = 'new_type', retry_at = NULL, last_outcome = NULL,
+      error = 'its type is new, so it is kept for a handler'
+    WHERE consumer = who AND lane = this AND id = event;
+
+    INSERT INTO `postbox`.queue_unhandled (consumer, event_type, since, aside_at)
+    VALUES (who, type, utc_timestamp(6), utc_timestamp(6))
+    ON DUPLICATE KEY UPDATE aside_at = coalesce(aside_at, utc_timestamp(6));
+
+    CALL `postbox`.queue_advance(who, this);
+    LEAVE passing;
+  END IF;
+
+  IF NOT is_wanted THEN
+    REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
+    VALUES (who, event_uuid, left(type, 255), utc_timestamp(6));
+
+    DELETE FROM `postbox`.queue
+    WHERE consumer = who AND lane = this AND id = event;
+
+    CALL `postbox`.queue_advance(who, this);
+    CALL `postbox`.queue_count(who, 0, 1);
+    LEAVE passing;
+  END IF;
+
+  -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
+  IF NOT may_wait THEN
+    CALL `postbox`.queue_wants_all(who, FALSE, may_wait);
+  END IF;
+
+  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
+  IF NOT has_handler AND char_length(type) BETWEEN 1 AND 255 THEN
+    CALL `postbox`.queue_note_unhandled(who, type, this, event, report IS NOT NULL OR gets_type, may_wait, steps_aside);
+  END IF;
+
+  UPDATE `postbox`.queue
+  SET state = IF(steps_aside, 'aside', 'suspect'),
+    reason = IF(steps_aside, 'no_handler', NULL),
+    retry_at = utc_timestamp(6),
+    last_outcome = 'unhandled',
+    error = CASE
+      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
+      WHEN report IS NOT NULL THEN report
+      WHEN has_handler THEN concat('no running worker has a handler for version ', version, ' of this type')
+      ELSE 'no running worker has a handler for this type'
+    END
+  WHERE consumer = who AND lane = this AND id = event;
+
+  IF steps_aside THEN
+    CALL `postbox`.queue_advance(who, this);
+    LEAVE passing;
+  END IF;
+
+  CALL `postbox`.queue_may_rest(who, type, version, this, rests);
+
+  UPDATE `postbox`.queue_lane
+  SET head = event,
+    state = IF(rests, 'resting', 'scheduled'),
+    due_at = IF(rests, TIMESTAMP '9999-12-31 00:00:00', utc_timestamp(6) + INTERVAL 5 SECOND),
+    missing_type = IF(rests, type, NULL),
+    missing_version = IF(rests, version, NULL)
+  WHERE consumer = who AND lane = this;
+END;;
+
 CREATE PROCEDURE `postbox`.queue_mark_overtaken(who varbinary(255), this binary(16), applied bigint)
 MODIFIES SQL DATA
 BEGIN
@@ -6463,7 +4251,320 @@ BEGIN
   SET e.last_outcome = 'overtaken'
   WHERE e.consumer = who AND e.lane = this AND e.id > coalesce(marked, 0) AND e.id < applied AND e.state = 'aside';
 END;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_warnings;;
+
+CREATE PROCEDURE `postbox`.queue_return_lane(who varbinary(255), this binary(16), late longtext CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE first_id bigint;
+  DECLARE has_late boolean;
+
+  SELECT min(IF(e.last_outcome <=> 'overtaken', NULL, e.id)), max(e.last_outcome <=> 'overtaken') INTO first_id, has_late
+  FROM `postbox`.queue e FORCE INDEX (queue_state)
+  WHERE e.consumer = who AND e.state = 'aside' AND e.lane = this AND json_contains(late, json_quote(e.event_type));
+
+  IF has_late IS NOT NULL THEN
+    UPDATE `postbox`.queue e FORCE INDEX (queue_state)
+    SET e.state = IF(e.last_outcome <=> 'overtaken', 'skipped', 'suspect'),
+      e.reason = NULL,
+      e.retry_at = NULL,
+      e.error = IF(e.last_outcome <=> 'overtaken', concat(
+        'the event is late, because its aggregate moved on while it had no handler; hint: retry it if ',
+        'the handler accepts that order, and discard it otherwise'
+      ), NULL),
+      e.last_outcome = nullif(e.last_outcome, 'unhandled')
+    WHERE e.consumer = who AND e.state = 'aside' AND e.lane = this AND json_contains(late, json_quote(e.event_type));
+  END IF;
+
+  IF first_id IS NOT NULL THEN
+    -- MySQL assigns from left to right, so `head` must come last.
+    INSERT INTO `postbox`.queue_lane (consumer, lane, head, due_at)
+    VALUES (who, this, first_id, utc_timestamp(6))
+    ON DUPLICATE KEY UPDATE
+      state = IF(first_id < head, 'scheduled', state),
+      due_at = IF(first_id < head, utc_timestamp(6), due_at),
+      missing_type = IF(first_id < head, NULL, missing_type),
+      missing_version = IF(first_id < head, NULL, missing_version),
+      head = least(head, first_id);
+  END IF;
+
+  IF has_late THEN
+    INSERT INTO `postbox`.queue_counter (consumer, late_at)
+    VALUES (who, utc_timestamp(6))
+    ON DUPLICATE KEY UPDATE late_at = utc_timestamp(6);
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_may_rest(
+  who       varbinary(255),
+  type      longtext CHARACTER SET utf8mb4,
+  version   int,
+  this      binary(16),
+  OUT rests boolean
+)
+READS SQL DATA
+BEGIN
+  DECLARE gets_type, has_handler, has_taker, is_wanted boolean;
+  DECLARE exact varbinary(1020) DEFAULT left(type, 255);
+
+  CALL `postbox`.queue_find_takers(who, type, version, gets_type, has_handler, has_taker);
+  CALL `postbox`.queue_wants(who, type, is_wanted);
+
+  SELECT (is_wanted AND NOT has_taker AND (has_handler OR count(*) > 0)) IS TRUE INTO rests
+  FROM `postbox`.queue_unhandled u
+  STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = u.consumer AND e.lane = u.lane AND e.id = u.id
+  WHERE u.consumer = who AND u.event_type = exact AND u.lane <> this AND u.since > utc_timestamp(6) - INTERVAL 5 MINUTE
+    AND e.state = 'suspect' AND e.last_outcome = 'unhandled';
+END;;
+
+CREATE PROCEDURE `postbox`.queue_next_resting(
+  who           varbinary(255),
+  INOUT type    longtext CHARACTER SET utf8mb4,
+  INOUT version int,
+  OUT this      binary(16)
+)
+READS SQL DATA
+BEGIN
+  DECLARE last_type varbinary(1020) DEFAULT coalesce(type, '');
+  DECLARE last_version int DEFAULT coalesce(version, 0);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET type = NULL;
+
+  SELECT l.missing_type, l.missing_version, l.lane INTO type, version, this
+  FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+  WHERE l.consumer = who AND l.due_at = TIMESTAMP '9999-12-31 00:00:00'
+    AND (l.missing_type > last_type OR l.missing_type = last_type AND l.missing_version > last_version)
+  ORDER BY l.missing_type, l.missing_version
+  LIMIT 1;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_wake(who varbinary(255))
+MODIFIES SQL DATA
+waking: BEGIN
+  DECLARE exact varbinary(1020);
+  DECLARE this binary(16);
+  DECLARE type longtext CHARACTER SET utf8mb4;
+  DECLARE version int;
+  DECLARE rests boolean;
+
+  LOOP
+    CALL `postbox`.queue_next_resting(who, type, version, this);
+
+    IF type IS NULL THEN
+      LEAVE waking;
+    END IF;
+
+    CALL `postbox`.queue_may_rest(who, type, version, this, rests);
+
+    IF NOT rests THEN
+      SET exact = type;
+
+      UPDATE `postbox`.queue_lane FORCE INDEX (queue_lane_due)
+      SET state = 'scheduled', due_at = utc_timestamp(6), missing_type = NULL, missing_version = NULL
+      WHERE consumer = who AND due_at = TIMESTAMP '9999-12-31 00:00:00' AND missing_type = exact AND missing_version = version
+      ORDER BY lane
+      LIMIT 1000;
+    END IF;
+  END LOOP;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_find_holders(who varbinary(1024), OUT holders text CHARACTER SET utf8mb4)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE leases, worker text CHARACTER SET utf8mb4;
+  DECLARE holder bigint unsigned;
+  DECLARE place int DEFAULT 0;
+
+  CALL `postbox`.queue_begin();
+  CALL `postbox`.queue_frozen(who, 0, leases, worker);
+  COMMIT;
+
+  -- Only an uncommitted read shows the connection id that begin_lease() wrote.
+  IF leases IS NOT NULL THEN
+    SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
+    START TRANSACTION;
+
+    SELECT concat('[', group_concat(s.started_by), ']') INTO holders
+    FROM `postbox`.queue_lease s
+    WHERE find_in_set(CAST(hex(s.id) AS binary), CAST(leases AS binary));
+
+    COMMIT;
+  END IF;
+
+  WHILE place < json_length(holders) DO
+    SET holder = json_extract(holders, concat('$[', place, ']')),
+      place = place + 1;
+
+    -- A connection that the definer cannot see may be in a commit.
+    IF holder IN (SELECT p.id FROM information_schema.processlist p) THEN
+      CALL `postbox`.queue_kill(holder);
+    END IF;
+  END WHILE;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_kill(holder bigint unsigned)
+MODIFIES SQL DATA
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE is_committing boolean;
+  DECLARE CONTINUE HANDLER FOR 1094 BEGIN END;  -- the connection has ended
+
+  -- The connection belongs to another user. On Amazon RDS, the administrator has this procedure instead of the privilege.
+  DECLARE CONTINUE HANDLER FOR 1095
+  BEGIN
+    DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END;
+    CALL mysql.rds_kill(holder);
+  END;
+
+  SELECT count(*) INTO is_committing
+  FROM information_schema.processlist p
+  WHERE p.id = holder AND p.state LIKE 'Waiting for semi-sync%';
+
+  COMMIT;
+
+  IF NOT is_committing AND holder NOT IN (0, connection_id()) THEN
+    KILL holder;
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_may_replace(who varbinary(255), older varbinary(255), OUT is_possible boolean)
+READS SQL DATA
+deciding: BEGIN
+  DECLARE own, listed, type longtext CHARACTER SET utf8mb4;
+  DECLARE kept longtext CHARACTER SET utf8mb4 DEFAULT '[]';
+  DECLARE is_beside, has_list, has_all, is_last boolean DEFAULT FALSE;
+  DECLARE place int DEFAULT 0;
+  DECLARE beside CURSOR FOR
+    SELECT json_extract(other.options, '$.event_types')
+    FROM `postbox`.queue_declaration mine
+    JOIN `postbox`.queue_declaration other ON json_value(other.options, '$.process') = json_value(mine.options, '$.process')
+    WHERE mine.consumer = who AND other.consumer = older;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET is_last = TRUE;
+
+  SELECT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
+    WHERE c.consumer = older AND c.renamed_to IS NULL AND (c.is_subscribed OR d.consumer IS NOT NULL)
+  ) INTO is_possible;
+
+  OPEN beside;
+  FETCH beside INTO listed;
+
+  WHILE NOT is_last DO
+    SET is_beside = TRUE,
+      has_list = has_list OR listed IS NOT NULL,
+      has_all = has_all OR listed <=> 'null';
+
+    CALL `postbox`.queue_add_names(kept, listed, NULL);
+    FETCH beside INTO listed;
+  END WHILE;
+  CLOSE beside;
+
+  IF NOT is_possible OR NOT is_beside THEN
+    LEAVE deciding;
+  END IF;
+
+  SET own = (SELECT c.event_types FROM `postbox`.queue_consumer c WHERE c.consumer = who),
+    is_possible = FALSE;
+
+  WHILE has_list AND NOT has_all AND NOT is_possible AND place < json_length(own) DO
+    SET type = json_unquote(json_extract(own, concat('$[', place, ']'))),
+      place = place + 1;
+
+    IF NOT json_contains(kept, json_quote(type)) THEN
+      CALL `postbox`.queue_wants(older, type, is_possible);
+    END IF;
+  END WHILE;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_find_older(who varbinary(255), OUT older varbinary(255))
+READS SQL DATA
+finding: BEGIN
+  DECLARE own_first_us bigint;
+  DECLARE declared_at datetime(6);
+  DECLARE is_answered, is_asked, is_possible boolean;
+  DECLARE candidate varbinary(255);
+  DECLARE shared, most_shared int DEFAULT 0;
+  DECLARE candidates CURSOR FOR
+    SELECT c.consumer
+    FROM `postbox`.queue_consumer c
+    LEFT JOIN `postbox`.queue_declaration d ON d.consumer = c.consumer
+    WHERE c.consumer <> who AND c.may_replace IS NULL
+    GROUP BY c.consumer
+    HAVING (min(d.first_us) < own_first_us) IS NOT FALSE
+    ORDER BY min(d.first_us), c.consumer;
+  DECLARE EXIT HANDLER FOR NOT FOUND BEGIN END;
+
+  SELECT min(d.first_us), max(d.kind = 'sql') INTO own_first_us, is_answered
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who;
+
+  SET declared_at = TIMESTAMP '1970-01-01 00:00:00' + INTERVAL own_first_us MICROSECOND;
+
+  -- Until its lease is closed, only that lease shows that an event was applied.
+  SELECT EXISTS (SELECT 1 FROM `postbox`.queue_consumer c WHERE c.consumer = who AND c.may_replace IS NOT NULL)
+    OR EXISTS (SELECT 1 FROM `postbox`.queue_counter n WHERE n.first_applied_at < declared_at)
+    OR EXISTS (SELECT 1 FROM `postbox`.queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at)
+  INTO is_asked;
+
+  IF is_answered OR NOT is_asked THEN
+    LEAVE finding;
+  END IF;
+
+  OPEN candidates;
+  LOOP
+    FETCH candidates INTO candidate;
+    CALL `postbox`.queue_may_replace(who, candidate, is_possible);
+
+    IF is_possible THEN
+      CALL `postbox`.queue_count_shared(who, candidate, shared);
+    END IF;
+
+    IF is_possible AND shared > most_shared THEN
+      SET older = candidate,
+        most_shared = shared;
+    END IF;
+  END LOOP;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_admit(who varbinary(255))
+MODIFIES SQL DATA
+admitting: BEGIN
+  DECLARE was_new, ordered, backfilling boolean;
+  DECLARE waited_for, older varbinary(255);
+  DECLARE next_lane binary(16);
+
+  -- A migration can hold the row's lock for long. The next call then tries again.
+  SELECT max(c.is_new), max(c.may_replace), max(c.is_ordered), max(c.is_backfilling), max(c.regroup_from)
+  INTO was_new, waited_for, ordered, backfilling, next_lane
+  FROM `postbox`.queue_consumer c
+  WHERE c.consumer = who AND (c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL)
+  FOR UPDATE SKIP LOCKED;
+
+  IF was_new IS NULL THEN
+    LEAVE admitting;
+  END IF;
+
+  -- A backfill relies on the lanes in which it has found the events.
+  IF next_lane IS NOT NULL AND NOT backfilling THEN
+    CALL `postbox`.queue_regroup(who, ordered, next_lane);
+  END IF;
+
+  IF was_new OR waited_for IS NOT NULL THEN
+    CALL `postbox`.queue_find_older(who, older);
+  END IF;
+
+  IF was_new AND older IS NULL THEN
+    CALL `postbox`.queue_begin_inheritance(who);
+  END IF;
+
+  UPDATE `postbox`.queue_consumer
+  SET is_new = was_new AND older IS NOT NULL,
+    may_replace = older,
+    regroup_from = next_lane,
+    revision = revision + (NOT older <=> waited_for)
+  WHERE consumer = who;
+END;;
+
 CREATE PROCEDURE `postbox`.queue_warnings(
   who      varbinary(255),
   types    longtext CHARACTER SET utf8mb4,
@@ -6477,7 +4578,6 @@ BEGIN
   DECLARE has_aside, is_wanted, is_coming, is_refused boolean;
   DECLARE size, place, version int DEFAULT 0;
   DECLARE leases, worker text CHARACTER SET utf8mb4;
-  DECLARE rests_at datetime(6);
   DECLARE this binary(16);
   DECLARE unhandled CURSOR FOR
     SELECT u.event_type, u.aside_at IS NOT NULL
@@ -6515,7 +4615,7 @@ BEGIN
   END IF;
 
   REPEAT
-    CALL `postbox`.queue_next_resting(who, rests_at, this, type, version);
+    CALL `postbox`.queue_next_resting(who, type, version, this);
 
     SELECT count(*) > 0 INTO is_refused
     FROM `postbox`.queue_worker w
@@ -6532,7 +4632,7 @@ BEGIN
         list, json_object('code', 'version', 'subject', concat(version, ' ', type), 'text', message)
       );
     END IF;
-  UNTIL rests_at IS NULL END REPEAT;
+  UNTIL type IS NULL END REPEAT;
 
   -- No index has the types, so this counts the events of all.
   SELECT count(*) INTO size
@@ -6620,23 +4720,156 @@ BEGIN
   END WHILE;
 END;;
 
-DROP PROCEDURE IF EXISTS `postbox`.queue_note_failure;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_park;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_probe;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_review_outages;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_inherit;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_covers;;
-DROP PROCEDURE IF EXISTS `postbox`.queue_wants_each;;
+CREATE PROCEDURE `postbox`.queue_mistakes(
+  who        varbinary(255),
+  caller     binary(16),
+  is_first   boolean,
+  INOUT list longtext CHARACTER SET utf8mb4
+)
+READS SQL DATA
+checking: BEGIN
+  DECLARE name, older, new_name, quoted, arguments, own_database, message text CHARACTER SET utf8mb4;
+  DECLARE running_since datetime(6);
+  DECLARE subscribed, has_late, lacks_relay, has_other_sink, unused boolean DEFAULT FALSE;
+
+  SELECT max(w.started_at), max(c.is_subscribed), max(c.may_replace), max(c.renamed_to), max(n.late_at >= w.started_at)
+  INTO running_since, subscribed, older, new_name, has_late
+  FROM `postbox`.queue_consumer c
+  LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = caller
+  LEFT JOIN `postbox`.queue_counter n ON n.consumer = c.consumer
+  WHERE c.consumer = who;
+
+  CALL `postbox`.queue_quote(who, name);
+
+  IF has_late AND new_name IS NULL THEN
+    SET message = concat(
+      'consumer ', name, ' has late events, whose aggregates moved on while they had no handler; they are dead, and block ',
+      'nothing; hint: `postbox events list --consumer ', name, ' --state dead` shows them'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'late', 'subject', '', 'text', message));
+  END IF;
+
+  -- The relay and the other workers of a deploy start at about the same time as this worker.
+  IF running_since > utc_timestamp(6) - INTERVAL 4 SECOND THEN
+    LEAVE checking;
+  END IF;
+
+  IF CAST(new_name AS binary) = who THEN
+    SET message = concat(
+      'consumer ', name, ' was moved to another database, so this worker gets no events; hint: run the worker on that database'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'moved', 'subject', '', 'text', message));
+    LEAVE checking;
+  ELSEIF new_name IS NOT NULL THEN
+    CALL `postbox`.queue_quote(new_name, quoted);
+
+    SET message = concat(
+      'consumer ', name, ' was renamed to ', quoted, ', so this worker gets no events; hint: deploy the new name, or after a ',
+      'rollback run `postbox consumers rename ', quoted, ' ', name, '`'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'old_name', 'subject', new_name, 'text', message));
+    LEAVE checking;
+  END IF;
+
+  IF older IS NOT NULL THEN
+    CALL `postbox`.queue_quote(older, quoted);
+    CALL `postbox`.queue_rename_arguments(who, older, arguments);
+
+    SET own_database = IF(database() REGEXP '^[A-Za-z_][A-Za-z0-9_]*$', database(), concat('`', replace(database(), '`', '``'), '`'));
+    SET message = concat(
+      'consumer ', name, ' is new and waits, because it shares an event type with ', quoted, '; hint: if it has taken over ',
+      'handlers of ', quoted, ', run `postbox consumers rename ', arguments, '`, whose new names must be all that have ',
+      'handlers of ', quoted, ' now; if it is another consumer, run `postbox consumers add ', name, '`; a migration answers ',
+      'the same in every new database with `CALL ', own_database, '.declare_consumer(', quote(CONVERT(who USING utf8mb4)), ', ''{}'')`'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'waits', 'subject', arguments, 'text', message));
+  END IF;
+
+  IF subscribed AND NOT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who AND d.kind = 'file'
+  ) THEN
+    CALL `postbox`.queue_inspect_stream(NULL, has_other_sink, unused, unused, unused, unused);
+  END IF;
+
+  IF has_other_sink THEN
+    SET message = concat(
+      'consumer ', name, ' gets no events, because stream main delivers only to another sink; hint: add a table [receive.',
+      name, '] that reads the broker; or set sink = "queue" under [stream.main] in place of the other sink, and the relay ',
+      'also delivers the events that ', name, ' has missed'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'other_sink', 'subject', '', 'text', message, 'level', 'error'));
+    LEAVE checking;
+  END IF;
+
+  -- A configuration file names the source of a consumer that has not subscribed. A relay or a receiver that has the
+  -- consumer in its configuration renews a declaration.
+  IF subscribed AND NOT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue_declaration d
+    WHERE d.consumer = who
+      AND d.kind IN ('file', 'option')
+      AND d.live_until_us > timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6))
+  ) THEN
+    CALL `postbox`.queue_lacks_relay(lacks_relay);
+  END IF;
+
+  IF lacks_relay THEN
+    SET message = concat(
+      'no relay runs, so consumer ', name, ' gets no new events; hint: start this program with `postbox run -- COMMAND`, ',
+      'or run `postbox relay` beside it'
+    );
+    SET list = json_merge_preserve(list, json_object('code', 'no_relay', 'subject', '', 'text', message));
+  END IF;
+END;;
+
+
 
 DELIMITER ;
 
--- The lanes that were parked in an outage are due.
 DELETE FROM `postbox`.queue_outage;
+
+-- The lanes had their states in `due_at`. Those that rested were due in the year 9000, and those in an outage in 8000.
+UPDATE `postbox`.queue_consumer c
+STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (queue_lane_due) ON l.consumer = c.consumer
+STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+SET l.state = 'resting', l.due_at = '9999-12-31', l.missing_type = e.event_type, l.missing_version = e.schema_version
+WHERE l.due_at BETWEEN '8999-01-01' AND '9999-01-01';
 
 UPDATE `postbox`.queue_consumer c
 STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (queue_lane_due) ON l.consumer = c.consumer
 SET l.due_at = utc_timestamp(6)
-WHERE l.due_at BETWEEN '7999-01-01' AND '8999-01-01';
+WHERE l.due_at BETWEEN '7999-01-01' AND '9999-01-01';
+
+UPDATE `postbox`.queue_consumer c
+STRAIGHT_JOIN `postbox`.queue_lane l FORCE INDEX (queue_lane_due) ON l.consumer = c.consumer
+SET l.state = IF(l.due_at IS NULL, 'leased', 'blocked')
+WHERE (l.due_at IS NULL OR l.due_at > '9999-01-01') AND l.state = 'scheduled';
+
+-- The events had their reasons in `retry_at` and in `error`.
+UPDATE `postbox`.queue_consumer c
+STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (queue_state) ON e.consumer = c.consumer AND e.state = 'aside'
+SET e.reason = IF(e.retry_at IS NULL, 'new_type', 'no_handler'), e.retry_at = IF(e.retry_at IS NULL, NULL, utc_timestamp(6));
+
+UPDATE `postbox`.queue_consumer c
+STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (queue_state) ON e.consumer = c.consumer
+SET e.reason = CASE
+  WHEN e.error = 'its type was removed from the consumer' THEN 'type_removed'
+  WHEN e.error LIKE 'the event came again, and may have been applied%' THEN 'possible_repeat'
+  WHEN e.error LIKE 'its id % belongs to an earlier event of another type or aggregate%' THEN 'reused_id'
+END
+WHERE e.state IN ('dead', 'skipped', 'early', 'discarded');
+
+-- A declaration that release 0.5.0 has let lapse asks for nothing. A configuration keeps its other options.
+DELETE FROM `postbox`.queue_declaration
+WHERE lapsed_us IS NOT NULL AND kind IN ('worker', 'sql');
+
+UPDATE `postbox`.queue_declaration
+SET options = json_set(json_remove(options, '$.routes'), '$.event_types', json_array(), '$.topics', json_array()),
+  replaced_us = coalesce(replaced_us, lapsed_us),
+  lapsed_us = NULL
+WHERE lapsed_us IS NOT NULL;
 
 -- With this time, the consumers that exist are older than the first applied event, and so none of them has to answer.
 INSERT INTO `postbox`.queue_counter (consumer, first_applied_at)
@@ -6671,10 +4904,11 @@ BEGIN
   CALL `postbox`.declare_worker(name, json_insert(given, '$.order', 'arrival'));
 END;;
 
+
 DELIMITER ;
 
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, '0acd18260bf0afcf', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, '511edc80fce8ebe7', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

@@ -38,6 +38,7 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+-- checksum: 69b29f2742cd6942
 -- The audit trail on PostgreSQL 14 and later: who did what, written in the transaction that did it, and changed by nobody.
 -- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
 
@@ -102,12 +103,6 @@ DO $body$ DECLARE part text; BEGIN               -- what is asked of a statement
     EXECUTE format('CREATE TRIGGER audit_stays_whole BEFORE TRUNCATE ON %s FOR EACH STATEMENT EXECUTE FUNCTION %s.audit_stays()', part, $name$"postbox"$name$);
   END LOOP;
 END $body$;
-
--- Writes an entry in the caller's transaction.
-CREATE FUNCTION "postbox".audit(entity text, id text, action text, data json DEFAULT NULL) RETURNS void LANGUAGE sql
-BEGIN ATOMIC
-  INSERT INTO "postbox".audit (entity, entity_id, action, data) VALUES (entity, id, action, data);
-END;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum) VALUES ('audit', 1, '69b29f2742cd6942');
@@ -130,22 +125,13 @@ WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
+-- checksum: 97f489143c2ef119
 -- Lets audit() take an id of any type and jsonb data. Reports an id that is too long for the index as PB008.
 
 -- Ranks overloads. Where several overloads fit a call, PostgreSQL prefers a text parameter to a domain over text, so the
 -- overload with the fewest parameters of this type wins. Every call that fits the version 1 function therefore still
 -- reaches that function, and data without a type stays json, which is stored byte for byte.
 CREATE DOMAIN "postbox".audit_text AS text;
-
-CREATE FUNCTION "postbox".audit(entity "postbox".audit_text, id anycompatible, action text, data json DEFAULT NULL)
-RETURNS void LANGUAGE sql AS $body$
-  SELECT "postbox".audit(entity::text, id::text, action, data)
-$body$;
-
-CREATE FUNCTION "postbox".audit(entity "postbox".audit_text, id anycompatible, action "postbox".audit_text, data jsonb)
-RETURNS void LANGUAGE sql AS $body$
-  SELECT "postbox".audit(entity::text, id::text, action::text, data::json)
-$body$;
 
 -- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it.
 -- Catching the error costs a subtransaction, so only longer keys take that path.
@@ -162,6 +148,16 @@ BEGIN
       USING ERRCODE = 'PB008', HINT = 'Use a shorter id, such as a hash of this one.';
   END;
 END $body$;
+
+CREATE FUNCTION "postbox".audit(entity "postbox".audit_text, id anycompatible, action text, data json DEFAULT NULL)
+RETURNS void LANGUAGE sql AS $body$
+  SELECT "postbox".audit(entity::text, id::text, action, data)
+$body$;
+
+CREATE FUNCTION "postbox".audit(entity "postbox".audit_text, id anycompatible, action "postbox".audit_text, data jsonb)
+RETURNS void LANGUAGE sql AS $body$
+  SELECT "postbox".audit(entity::text, id::text, action::text, data::json)
+$body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('audit', 2, '97f489143c2ef119', 1);

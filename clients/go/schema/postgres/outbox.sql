@@ -66,6 +66,7 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+-- checksum: 76a7cb6e21155e77
 -- The outbox as an insert-only log on PostgreSQL 14 and later. Writers insert rows and nobody ever updates one; relays
 -- read what became visible between two snapshots, and record how far they got in `cursor`.
 -- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path: bodies are parsed when they are
@@ -104,17 +105,6 @@ RETURN encode(set_bit(set_bit(overlay(
 -- with it: by replacing this function, without a lock.
 CREATE FUNCTION "postbox".payload_max() RETURNS integer LANGUAGE sql IMMUTABLE PARALLEL SAFE
 RETURN 1000000 - 16384;
-
--- True for an object of strings whose names can be header names anywhere (HTTP tokens) and are none that the relay writes
--- itself, and whose values hold no line break. publish() asks it. As a constraint it would add 10 to 20 us to each INSERT
--- of 30; a bad header that came by a plain INSERT parks its event at the relay, with the reason.
-CREATE FUNCTION "postbox".headers_valid(headers jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE PARALLEL SAFE
-RETURN CASE
-  WHEN headers = '{}' THEN true
-  WHEN jsonb_typeof(headers) <> 'object' THEN false
-  ELSE NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[-!#$%&''*+.^_`|~0-9A-Za-z]+$")
-    || @.key like_regex "^(event[-_]id|event[-_]type|aggregate[-_]type|content[-_]type|schema[-_]version|aggregate[-_]seq|replay|tombstone|ce[-_](specversion|id|source|type|subject|time|datacontenttype|schemaversion|sequence|replay))$" flag "i"
-    || @.value.type() != "string" || @.value like_regex "[\r\n]")') END;
 
 -- ---------------------------------------------------------------------------------------------------------------------
 -- The log
@@ -276,27 +266,6 @@ CREATE INDEX held_dead ON "postbox".held (stream) WHERE state = 'dead';         
 -- that was promoted, and then every INSERT would fail.
 CREATE SEQUENCE "postbox".wake;
 
--- Notifies the channel named as the schema when the wake lease has passed, at most once in 20 ms over all writers. Runs
--- as the owner, so that a writer needs no right for it. What could fail the writer's transaction is left out: NOTIFY
--- bars PREPARE TRANSACTION, so where that is possible at all (max_prepared_transactions) it notifies only with
--- `postbox.wake = on` (ALTER ROLE .. SET, or ALTER DATABASE .. SET); and a queue half full is no place for hints.
-CREATE FUNCTION "postbox".wake() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-DECLARE
-  at_ms bigint := date_part('epoch', clock_timestamp()) * 1000;
-BEGIN
-  -- The view pg_sequences reads it so, too. A SELECT from the sequence would double the trigger's cost (9 us against 4.5).
-  IF at_ms < coalesce(pg_sequence_last_value($name$"postbox".wake$name$::regclass), 0) THEN
-    RETURN NULL;
-  END IF;
-  IF coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', current_setting('max_prepared_transactions') = '0')
-    AND pg_notification_queue_usage() < 0.5
-  THEN
-    PERFORM setval($name$"postbox".wake$name$, at_ms + 20), pg_notify(TG_TABLE_SCHEMA, '');
-  END IF;
-  RETURN NULL;
-END $body$;
-CREATE TRIGGER wake AFTER INSERT ON "postbox".outbox FOR EACH STATEMENT EXECUTE FUNCTION "postbox".wake();
-
 -- Who truncates the outbox gives up what is in it. With RESTART IDENTITY its numbers begin anew: neither the cursor nor a held row may
 -- take the next events for those. Retention truncates single bins, for which this does not run.
 CREATE FUNCTION "postbox".forget() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
@@ -330,60 +299,6 @@ CREATE TABLE "postbox".sequence (
   published      bigint NOT NULL DEFAULT 0,      -- with an event
   PRIMARY KEY (aggregate_type, aggregate_id)
 ) WITH (fillfactor = 70);
-
--- The next number of this aggregate: 1, 2, 3, .. without gaps if each is published, since one of a transaction that does not commit is given
--- again. A service whose own row has a version, raised in the same transaction, publishes that instead.
-CREATE FUNCTION "postbox".next_seq(aggregate_type text, aggregate_id text) RETURNS bigint LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, drawn) VALUES (next_seq.aggregate_type, next_seq.aggregate_id, 1)
-  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET drawn = greatest(s.drawn, s.published) + 1 RETURNING drawn
-$body$;
-
--- publish() asks it for each event with a number. A plain INSERT does not, since a trigger for it would cost every event: there the
--- relay tells of numbers that come twice.
-CREATE FUNCTION "postbox".use_seq(aggregate_type text, aggregate_id text, aggregate_seq bigint) RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-BEGIN
-  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, published) VALUES (aggregate_type, aggregate_id, aggregate_seq)
-  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET published = excluded.published WHERE s.published < excluded.published;
-  IF NOT FOUND THEN
-    RAISE unique_violation USING MESSAGE = format('%s/%s has had an event with aggregate_seq %s or a greater one', aggregate_type, aggregate_id, aggregate_seq),
-      HINT = 'Another writer was first: begin the transaction again, and take the number from next_seq() or from the version of your own row, never from max() + 1.';
-  END IF;
-END $body$;
-
-CREATE FUNCTION "postbox".publish(
-  aggregate_type text, aggregate_id text, event_type text, payload json DEFAULT NULL, payload_binary bytea DEFAULT NULL,
-  headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL, schema_version integer DEFAULT 1,
-  content_type text DEFAULT NULL, destination text DEFAULT NULL, available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
-) RETURNS uuid LANGUAGE plpgsql AS $body$
-DECLARE
-  size integer := coalesce(octet_length(payload::text), octet_length(payload_binary), 0);
-BEGIN
-  IF coalesce(aggregate_type, '') = '' OR aggregate_id IS NULL OR coalesce(event_type, '') = '' OR destination = '' THEN
-    RAISE EXCEPTION 'an event needs an aggregate type, an aggregate id and an event type; a destination is given or left out, not empty' USING ERRCODE = 'PB004';
-  ELSIF payload IS NOT NULL AND payload_binary IS NOT NULL THEN
-    RAISE EXCEPTION 'an event has one payload: give payload or payload_binary, not both' USING ERRCODE = 'PB002';
-  ELSIF size > "postbox".payload_max() THEN
-    RAISE EXCEPTION 'the payload has % bytes, at most % are taken', size, "postbox".payload_max() USING ERRCODE = 'PB001',
-      HINT = 'Keep large content elsewhere and publish a reference to it, or replace the function payload_max() if your broker takes more.';
-  ELSIF NOT "postbox".headers_valid(coalesce(headers, '{}')) OR content_type ~ '[[:cntrl:]]' THEN
-    RAISE EXCEPTION 'headers must be a JSON object of strings, names of ASCII letters, digits and -_. and the like, values without line breaks; so must the content type'
-      USING ERRCODE = 'PB003', HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
-  END IF;
-  IF ordered THEN -- 'post' in ASCII keeps these locks apart from the application's own; before the INSERT draws its id
-    PERFORM pg_advisory_xact_lock(1886352244, hashtext(aggregate_type || '/' || aggregate_id));
-  END IF;
-  IF aggregate_seq IS NOT NULL THEN
-    PERFORM "postbox".use_seq(aggregate_type, aggregate_id, aggregate_seq);
-  END IF;
-  event_id := coalesce(event_id, "postbox".uuid7());
-  INSERT INTO "postbox".outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary,
-    content_type, headers, destination, available_at)
-  VALUES (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, coalesce(schema_version, 1), payload, payload_binary,
-    coalesce(content_type, CASE WHEN payload_binary IS NULL THEN 'application/json' ELSE 'application/octet-stream' END),
-    coalesce(headers, '{}'), destination, available_at);
-  RETURN event_id;
-END $body$;
 
 -- ---------------------------------------------------------------------------------------------------------------------
 -- Looking: works while no relay runs
@@ -498,58 +413,13 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 2) THEN
 ALTER TABLE "postbox".migration ADD COLUMN IF NOT EXISTS compatible_from integer;
-IF ARRAY[
-  'routine guard/0', 'routine install_guard/0'
-] <@ ARRAY(
-SELECT 'routine ' || p.proname || '/' || (
-  SELECT count(*)
-  FROM unnest(p.proargtypes::oid[]) parameter
-  JOIN pg_type t ON t.oid = parameter
-  WHERE t.typnamespace = p.pronamespace)
-FROM pg_proc p
-WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
+IF false THEN
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- Rejects outbox rows that no relay would ever read. Relays find rows by txid and bin, so a writer that supplies its
--- own values, for example by copying an old row, would commit an event that counts as published and is never sent.
-
--- Runs only for rows that fail the trigger's WHEN condition, so an ordinary INSERT calls no function.
-CREATE FUNCTION "postbox".guard() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-BEGIN
-  -- postbox itself puts archived events (txid 0) and held events into the partition outbox_kept (bin -1).
-  IF NEW.bin = -1 AND (NEW.txid = '0' OR EXISTS (
-    SELECT FROM "postbox".held WHERE stream = ANY (ARRAY(SELECT stream FROM "postbox".lease)) AND id = NEW.id))
-  THEN
-    RETURN NULL;
-  END IF;
-  RAISE check_violation USING
-    MESSAGE = format('an outbox row with txid %s, id %s and bin %s would never be published', NEW.txid, NEW.id, NEW.bin),
-    HINT = 'Leave the columns txid, id and bin out of the INSERT. If their defaults were changed, run postbox repair. '
-      'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
-END $body$;
-
--- Creates the trigger for the current generation of partitions. postbox rebase and postbox repair call it again.
--- New writers queue behind a waiting CREATE TRIGGER, so it waits just long enough to make autovacuum give way.
-CREATE FUNCTION "postbox".install_guard() RETURNS void LANGUAGE plpgsql SET lock_timeout = '1500ms' AS $body$
-BEGIN
-  EXECUTE format('CREATE OR REPLACE TRIGGER guard AFTER INSERT ON %1$s.outbox FOR EACH ROW
-    WHEN (NEW.txid IS DISTINCT FROM pg_catalog.pg_current_xact_id() OR NEW.bin < %2$s OR NEW.id < 1) EXECUTE FUNCTION %1$s.guard()',
-    $name$"postbox"$name$, "postbox".bin() / 6 * 6);
-END $body$;
-
-DO $body$ BEGIN
-  FOR attempt IN 1..3 LOOP
-    BEGIN
-      PERFORM "postbox".install_guard();
-      RETURN;
-    EXCEPTION WHEN lock_not_available THEN
-      PERFORM pg_sleep(1);                       -- lets the queued writers through
-    END;
-  END LOOP;
-  PERFORM "postbox".install_guard();
-END $body$;
+-- checksum: a86700fc7a9d613c
+-- Has no statement of its own. Version 10 installs the trigger `guard`, which this version introduced.
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 2, 'a86700fc7a9d613c', 1);
@@ -558,7 +428,6 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 3) THEN
 IF ARRAY[
-  'routine publish/1', 'routine publish/2', 'routine next_seq/1',
   'routine check_sequence_key/0'
 ] <@ ARRAY(
 SELECT 'routine ' || p.proname || '/' || (
@@ -572,6 +441,7 @@ WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
+-- checksum: b5e7b489cc01f19a
 -- Lets publish() and next_seq() take an aggregate id of any type, and publish() a jsonb payload. Reports an aggregate id
 -- that is too long for the table `sequence` as PB008. Accepts header values that are not strings.
 
@@ -579,31 +449,6 @@ EXECUTE $step$
 -- overload with the fewest parameters of this type wins. Every call that fits a version 1 function therefore still
 -- reaches that function, and a payload without a type stays json, which is stored byte for byte.
 CREATE DOMAIN "postbox".outbox_text AS text;
-
-CREATE FUNCTION "postbox".publish(
-  aggregate_type "postbox".outbox_text, aggregate_id anycompatible, event_type text, payload json DEFAULT NULL,
-  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
-  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
-  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
-) RETURNS uuid LANGUAGE sql AS $body$
-  SELECT "postbox".publish(aggregate_type::text, aggregate_id::text, event_type, payload, payload_binary, headers,
-    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
-$body$;
-
-CREATE FUNCTION "postbox".publish(
-  aggregate_type "postbox".outbox_text, aggregate_id anycompatible, event_type "postbox".outbox_text, payload jsonb,
-  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
-  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
-  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
-) RETURNS uuid LANGUAGE sql AS $body$
-  SELECT "postbox".publish(aggregate_type::text, aggregate_id::text, event_type::text, payload::json, payload_binary, headers,
-    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
-$body$;
-
-CREATE FUNCTION "postbox".next_seq(aggregate_type "postbox".outbox_text, aggregate_id anycompatible) RETURNS bigint
-LANGUAGE sql AS $body$
-  SELECT "postbox".next_seq(aggregate_type::text, aggregate_id::text)
-$body$;
 
 -- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
 -- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
@@ -617,19 +462,6 @@ EXCEPTION
   WHEN program_limit_exceeded THEN
     RAISE EXCEPTION 'the aggregate type and id have % bytes together, over the limit of 2600', octet_length(aggregate_type || aggregate_id)
       USING ERRCODE = 'PB008', HINT = 'Use a shorter aggregate id, such as a hash of this one.';
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".next_seq(aggregate_type text, aggregate_id text) RETURNS bigint
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-DECLARE
-  seq bigint;
-BEGIN
-  IF octet_length(aggregate_type || aggregate_id) > 2600 THEN
-    PERFORM "postbox".check_sequence_key(aggregate_type, aggregate_id);
-  END IF;
-  INSERT INTO "postbox".sequence AS s (aggregate_type, aggregate_id, drawn) VALUES (aggregate_type, aggregate_id, 1)
-  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET drawn = greatest(s.drawn, s.published) + 1 RETURNING drawn INTO seq;
-  RETURN seq;
 END $body$;
 
 CREATE OR REPLACE FUNCTION "postbox".use_seq(aggregate_type text, aggregate_id text, aggregate_seq bigint) RETURNS void
@@ -819,8 +651,8 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 7) THEN
 IF ARRAY[
-  'routine commit_order/0', 'routine commit_order_is_late/0', 'routine commit_order_source/0',
-  'routine commit_order_mismatches/0', 'routine set_commit_order/0'
+  'routine commit_order/0', 'routine commit_order_is_late/0', 'routine commit_order_mismatches/0',
+  'routine set_commit_order/0'
 ] <@ ARRAY(
 SELECT 'routine ' || p.proname || '/' || (
   SELECT count(*)
@@ -833,6 +665,7 @@ WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 ELSE
 EXECUTE $step$
 -- compatible-from: 4
+-- checksum: e846242e6b3c16c9
 -- Adds the setting commit_order, and leaves it off. It locks no table.
 
 -- The stored setting, which set_commit_order() rewrites.
@@ -848,109 +681,6 @@ LANGUAGE sql VOLATILE
 RETURN "postbox".bin() <> bin
   OR date_part('epoch', now())::bigint / (("postbox".retention_seconds() + 3) / 4)
     <> date_part('epoch', clock_timestamp())::bigint / (("postbox".retention_seconds() + 3) / 4);
-
--- The source of one partition's trigger function. Each has its own, because a cached plan for the whole outbox would
--- lock all partitions, and so make a commit wait for retention.
-CREATE FUNCTION "postbox".commit_order_source(bin integer)
-RETURNS text
-LANGUAGE sql IMMUTABLE PARALLEL SAFE
-RETURN replace(replace($body$
-DECLARE
-  -- Reading this many events of other transactions costs about as much as renumbering a few.
-  others_max CONSTANT integer := 1000;
-
-  last_id bigint := coalesce(pg_sequence_last_value($name$$schema.outbox_id_seq$name$), 0);
-  is_late boolean := $schema.commit_order_is_late($bin);
-
-  may_be_overtaken boolean;
-BEGIN
-  IF last_id < NEW.id OR last_id = NEW.id AND NOT is_late THEN
-    RETURN NULL;
-  END IF;
-
-  -- At a higher level, an overtaken UPDATE fails by itself, and reading could cause a serialization failure.
-  may_be_overtaken := current_setting('transaction_isolation') LIKE 'read %';
-
-  -- The usual case: a single event, followed by a few of other aggregates.
-  IF may_be_overtaken AND NOT is_late AND last_id - NEW.id <= others_max THEN
-    PERFORM
-    FROM $schema.outbox_$bin o
-    WHERE o.id > NEW.id AND (o.txid = NEW.txid OR o.aggregate_id = NEW.aggregate_id)
-    ORDER BY o.id
-    LIMIT 1;
-
-    IF NOT FOUND THEN
-      RETURN NULL;
-    END IF;
-  END IF;
-
-  DECLARE
-    -- The first call checks all of the transaction's events, and stores here how far it got.
-    progress   CONSTANT text := 'postbox.ordered_' || TG_RELID;
-    checked_to bigint := coalesce(nullif(current_setting(progress, true), '')::bigint, 0);
-
-    own_rows      tid[];
-    own_row       tid;
-    first_id      bigint;
-    needs_new_ids boolean;
-  BEGIN
-    IF NEW.id <= checked_to THEN
-      RETURN NULL;
-    END IF;
-
-    IF may_be_overtaken THEN
-      SELECT array_agg(own.ctid ORDER BY own.id), min(own.id)
-      INTO own_rows, first_id
-      FROM (
-        SELECT o.ctid, o.id
-        FROM $schema.outbox_$bin o
-        WHERE (o.txid, o.id) > (pg_current_xact_id(), checked_to) AND o.txid <= pg_current_xact_id()
-        ORDER BY o.txid, o.id
-      ) own;
-
-      needs_new_ids := is_late OR last_id - first_id + 1 - cardinality(own_rows) > others_max;
-      IF NOT needs_new_ids THEN
-        PERFORM
-        FROM (
-          SELECT o.id, o.aggregate_type, o.aggregate_id, o.txid = NEW.txid AS is_own
-          FROM $schema.outbox_$bin o
-          WHERE o.id >= first_id AND o.id <= last_id
-          ORDER BY o.id
-        ) e
-        GROUP BY e.aggregate_type, e.aggregate_id
-        HAVING min(e.id) FILTER (WHERE e.is_own) < max(e.id) FILTER (WHERE NOT e.is_own);
-
-        needs_new_ids := FOUND;
-      END IF;
-    END IF;
-
-    IF needs_new_ids OR is_late THEN
-      BEGIN
-        -- One UPDATE of all rows would not allocate their ids in order.
-        FOREACH own_row IN ARRAY coalesce(own_rows, '{}') LOOP
-          UPDATE $schema.outbox o
-          SET id = DEFAULT
-          WHERE o.bin = $bin AND o.ctid = own_row
-          RETURNING o.id INTO STRICT last_id;
-        END LOOP;
-
-        -- Transactions in the newer partition do not see these events. Skipping ids makes them renumber anyway.
-        -- The partition may also have changed during the loop.
-        IF $schema.commit_order_is_late($bin) THEN
-          PERFORM nextval($name$$schema.outbox_id_seq$name$)
-          FROM generate_series(0, others_max);
-        END IF;
-      EXCEPTION WHEN OTHERS THEN
-        RAISE WARNING 'postbox: the events of this transaction may be sent out of commit order: %', SQLERRM
-          USING HINT = 'Allow an UPDATE of outbox.id at the commit, or lock the aggregate before you publish.';
-      END;
-    END IF;
-
-    PERFORM set_config(progress, last_id::text, true);
-    RETURN NULL;
-  END;
-END
-$body$, '$bin', bin::text), '$schema', $name$"postbox"$name$);
 
 -- The partitions whose trigger disagrees with the setting. Only the current generation needs one.
 CREATE FUNCTION "postbox".commit_order_mismatches()
@@ -1040,6 +770,7 @@ WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 ELSE
 EXECUTE $step$
 -- compatible-from: 4
+-- checksum: 8af38f139b72b46f
 -- Replaces the outbox's four check constraints and its trigger `wake` with checks in the trigger `guard`, which makes an
 -- INSERT cheaper. Lets a commit succeed if a trigger's ASSERT fails while commit order renumbers its events.
 -- It reads and rewrites no row. It also describes the tables.
@@ -1103,137 +834,18 @@ BEGIN
     $name$"postbox"$name$, "postbox".bin() / 6 * 6);
 END $body$;
 
-CREATE OR REPLACE FUNCTION "postbox".commit_order_source(bin integer)
-RETURNS text
-LANGUAGE sql IMMUTABLE PARALLEL SAFE
-RETURN replace(replace($body$
-DECLARE
-  -- Reading this many events of other transactions costs about as much as renumbering a few.
-  others_max CONSTANT integer := 1000;
-
-  last_id bigint := coalesce(pg_sequence_last_value($name$$schema.outbox_id_seq$name$), 0);
-  is_late boolean := $schema.commit_order_is_late($bin);
-
-  may_be_overtaken boolean;
-BEGIN
-  IF last_id < NEW.id OR last_id = NEW.id AND NOT is_late THEN
-    RETURN NULL;
-  END IF;
-
-  -- At a higher level, an overtaken UPDATE fails by itself, and reading could cause a serialization failure.
-  may_be_overtaken := current_setting('transaction_isolation') LIKE 'read %';
-
-  -- The usual case: a single event, followed by a few of other aggregates.
-  IF may_be_overtaken AND NOT is_late AND last_id - NEW.id <= others_max THEN
-    PERFORM
-    FROM $schema.outbox_$bin o
-    WHERE o.id > NEW.id AND (o.txid = NEW.txid OR o.aggregate_id = NEW.aggregate_id)
-    ORDER BY o.id
-    LIMIT 1;
-
-    IF NOT FOUND THEN
-      RETURN NULL;
-    END IF;
-  END IF;
-
-  DECLARE
-    -- The first call checks all of the transaction's events, and stores here how far it got.
-    progress   CONSTANT text := 'postbox.ordered_' || TG_RELID;
-    checked_to bigint := coalesce(nullif(current_setting(progress, true), '')::bigint, 0);
-
-    own_rows      tid[];
-    own_row       tid;
-    first_id      bigint;
-    needs_new_ids boolean;
-  BEGIN
-    IF NEW.id <= checked_to THEN
-      RETURN NULL;
-    END IF;
-
-    IF may_be_overtaken THEN
-      SELECT array_agg(own.ctid ORDER BY own.id), min(own.id)
-      INTO own_rows, first_id
-      FROM (
-        SELECT o.ctid, o.id
-        FROM $schema.outbox_$bin o
-        WHERE (o.txid, o.id) > (pg_current_xact_id(), checked_to) AND o.txid <= pg_current_xact_id()
-        ORDER BY o.txid, o.id
-      ) own;
-
-      needs_new_ids := is_late OR last_id - first_id + 1 - cardinality(own_rows) > others_max;
-      IF NOT needs_new_ids THEN
-        PERFORM
-        FROM (
-          SELECT o.id, o.aggregate_type, o.aggregate_id, o.txid = NEW.txid AS is_own
-          FROM $schema.outbox_$bin o
-          WHERE o.id >= first_id AND o.id <= last_id
-          ORDER BY o.id
-        ) e
-        GROUP BY e.aggregate_type, e.aggregate_id
-        HAVING min(e.id) FILTER (WHERE e.is_own) < max(e.id) FILTER (WHERE NOT e.is_own);
-
-        needs_new_ids := FOUND;
-      END IF;
-    END IF;
-
-    IF needs_new_ids OR is_late THEN
-      BEGIN
-        -- One UPDATE of all rows would not allocate their ids in order.
-        FOREACH own_row IN ARRAY coalesce(own_rows, '{}') LOOP
-          UPDATE $schema.outbox o
-          SET id = DEFAULT
-          WHERE o.bin = $bin AND o.ctid = own_row
-          RETURNING o.id INTO STRICT last_id;
-        END LOOP;
-
-        -- Transactions in the newer partition do not see these events. Skipping ids makes them renumber anyway.
-        -- The partition may also have changed during the loop.
-        IF $schema.commit_order_is_late($bin) THEN
-          PERFORM nextval($name$$schema.outbox_id_seq$name$)
-          FROM generate_series(0, others_max);
-        END IF;
-      EXCEPTION WHEN OTHERS OR assert_failure THEN
-        RAISE WARNING 'postbox: the events of this transaction may be sent out of commit order: %', SQLERRM
-          USING HINT = 'Allow an UPDATE of outbox.id at the commit, or lock the aggregate before you publish.';
-      END;
-    END IF;
-
-    PERFORM set_config(progress, last_id::text, true);
-    RETURN NULL;
-  END;
-END
-$body$, '$bin', bin::text), '$schema', $name$"postbox"$name$);
-
 -- guard() runs as its owner, who must be able to call the new function even if another role migrates.
 DO $body$
 DECLARE
   guard_owner regrole := (
     SELECT proowner
     FROM pg_catalog.pg_proc
-    WHERE oid = $name$"postbox".guard()$name$::regprocedure);
+    WHERE oid = to_regprocedure($name$"postbox".guard()$name$));
 BEGIN
-  EXECUTE format('ALTER FUNCTION %s.require_valid OWNER TO %s', $name$"postbox"$name$, guard_owner);
-  EXECUTE format('ALTER FUNCTION %s.guard_update OWNER TO %s', $name$"postbox"$name$, guard_owner);
-END $body$;
-
--- Each partition's function keeps its owner and its trigger.
-DO $body$
-DECLARE
-  first_bin integer := "postbox".bin() / 6 * 6;
-  routine   regprocedure;
-BEGIN
-  FOR bin IN first_bin..first_bin + 5 LOOP
-    routine := to_regprocedure(format('%s.commit_order_%s()', $name$"postbox"$name$, bin));
-    CONTINUE WHEN routine IS NULL;
-
-    EXECUTE format('CREATE OR REPLACE FUNCTION %s RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
-      SET search_path = pg_catalog, pg_temp
-      SET plan_cache_mode = force_generic_plan
-      SET enable_seqscan = off
-      SET enable_sort = off
-      SET jit = off
-      AS %L', routine, "postbox".commit_order_source(bin));
-  END LOOP;
+  IF guard_owner IS NOT NULL THEN
+    EXECUTE format('ALTER FUNCTION %s.require_valid OWNER TO %s', $name$"postbox"$name$, guard_owner);
+    EXECUTE format('ALTER FUNCTION %s.guard_update OWNER TO %s', $name$"postbox"$name$, guard_owner);
+  END IF;
 END $body$;
 
 -- Writers queue behind a waiting lock, so each try waits just long enough to make autovacuum give way.
@@ -1256,68 +868,6 @@ BEGIN
   END LOOP;
 
   PERFORM set_config('lock_timeout', usual_timeout, true);
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".guard()
-RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $body$
-DECLARE
-  at_ms      bigint := date_part('epoch', clock_timestamp()) * 1000;
-  -- The view pg_sequences uses this function too. A SELECT from the sequence would cost twice as much.
-  skip_until bigint := pg_sequence_last_value($name$"postbox".wake$name$::regclass);
-  ignored    text;
-BEGIN
-  IF NEW.txid <> pg_current_xact_id() OR NEW.bin < TG_ARGV[0]::integer OR NEW.id < 1
-    OR NOT isfinite(NEW.created_at)
-    OR jsonb_typeof(NEW.headers) <> 'object'
-    OR NEW.aggregate_type = '' OR NEW.event_type = '' OR NEW.destination = ''
-    OR NEW.payload IS NOT NULL AND NEW.payload_binary IS NOT NULL
-  THEN
-    PERFORM "postbox".require_valid(NEW, TG_TABLE_SCHEMA, TG_TABLE_NAME);
-
-    -- postbox itself puts archived events (txid 0) and held events into the partition outbox_kept (bin -1).
-    IF NEW.bin = -1 AND (NEW.txid = '0' OR EXISTS (
-      SELECT
-      FROM "postbox".held
-      WHERE stream = ANY (ARRAY(SELECT stream FROM "postbox".lease)) AND id = NEW.id))
-    THEN
-      RETURN NULL;
-    END IF;
-
-    RAISE check_violation USING
-      MESSAGE = format('an outbox row with txid %s, id %s and bin %s would never be published',
-        NEW.txid, NEW.id, NEW.bin),
-      HINT = 'Leave the columns txid, id and bin out of the INSERT. If their defaults were changed, run postbox repair. '
-        'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
-  END IF;
-
-  IF at_ms < skip_until THEN
-    RETURN NULL;
-  END IF;
-
-  -- A notification is only a hint, so it is omitted wherever it could fail the writer's transaction:
-  --   - NOTIFY rules out PREPARE TRANSACTION. A server that allows prepared transactions therefore notifies only with
-  --     `postbox.wake = on`, which you can set with ALTER ROLE or ALTER DATABASE.
-  --   - A full notification queue fails the commit, so notifications stop when the queue is half full.
-  IF coalesce(
-      nullif(current_setting('postbox.wake', true), '') = 'on',
-      current_setting('max_prepared_transactions') = '0')
-    AND pg_notification_queue_usage() < 0.5
-  THEN
-    -- A lone event lets the next writer notify too, so the relay need not look again. After two events within 20 ms, all
-    -- writers skip for 20 ms. An assignment costs less than PERFORM.
-    ignored := setval($name$"postbox".wake$name$, CASE WHEN at_ms < skip_until + 20 THEN at_ms + 20 ELSE at_ms - 1 END)::text
-      || pg_notify(TG_TABLE_SCHEMA, '')::text;
-  END IF;
-
-  RETURN NULL;
-END $body$;
-
-DO $body$
-BEGIN
-  PERFORM "postbox".install_guard();
 END $body$;
 
 CREATE TRIGGER guard_update AFTER UPDATE ON "postbox".outbox
@@ -1352,73 +902,9 @@ WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 ELSE
 EXECUTE $step$
 -- compatible-from: 4
+-- checksum: e576e77faab3397d
 -- Writers no longer wait for each other's commits in order to notify the relay. A commit fails if its events cannot get
 -- their place in commit order. It locks no table.
-
-CREATE OR REPLACE FUNCTION "postbox".guard()
-RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-AS $body$
-DECLARE
-  at_ms      bigint := date_part('epoch', clock_timestamp()) * 1000;
-  -- The view pg_sequences uses this function too. A SELECT from the sequence would cost twice as much.
-  skip_until bigint := pg_sequence_last_value($name$"postbox".wake$name$::regclass);
-  ignored    text;
-BEGIN
-  IF NEW.txid <> pg_current_xact_id() OR NEW.bin < TG_ARGV[0]::integer OR NEW.id < 1
-    OR NOT isfinite(NEW.created_at)
-    OR jsonb_typeof(NEW.headers) <> 'object'
-    OR NEW.aggregate_type = '' OR NEW.event_type = '' OR NEW.destination = ''
-    OR NEW.payload IS NOT NULL AND NEW.payload_binary IS NOT NULL
-  THEN
-    PERFORM "postbox".require_valid(NEW, TG_TABLE_SCHEMA, TG_TABLE_NAME);
-
-    -- postbox itself puts archived events (txid 0) and held events into the partition outbox_kept (bin -1).
-    IF NEW.bin = -1 AND (NEW.txid = '0' OR EXISTS (
-      SELECT
-      FROM "postbox".held
-      WHERE stream = ANY (ARRAY(SELECT stream FROM "postbox".lease)) AND id = NEW.id))
-    THEN
-      RETURN NULL;
-    END IF;
-
-    RAISE check_violation USING
-      MESSAGE = format('an outbox row with txid %s, id %s and bin %s would never be published',
-        NEW.txid, NEW.id, NEW.bin),
-      HINT = 'Leave the columns txid, id and bin out of the INSERT. If their defaults were changed, run postbox repair. '
-        'Restore a data-only dump with --disable-triggers, then run postbox rebase.';
-  END IF;
-
-  IF at_ms < skip_until THEN
-    RETURN NULL;
-  END IF;
-
-  -- A notification is only a hint, so it is omitted wherever it could fail the writer's transaction:
-  --   - NOTIFY rules out PREPARE TRANSACTION. A server that allows prepared transactions therefore notifies only with
-  --     `postbox.wake = on`, which you can set with ALTER ROLE or ALTER DATABASE.
-  --   - A full notification queue fails the commit, so notifications stop when the queue is half full.
-  IF coalesce(
-      nullif(current_setting('postbox.wake', true), '') = 'on',
-      current_setting('max_prepared_transactions') = '0')
-    AND pg_notification_queue_usage() < 0.5
-  THEN
-    -- Transactions that notify commit one at a time, which is slow with a distant standby. So a writer skips while another
-    -- has yet to commit its notification. With a lock for each second, a long transaction silences only those that began with it.
-    IF has_function_privilege('pg_try_advisory_xact_lock(bigint)'::regprocedure, 'EXECUTE') THEN
-      IF NOT pg_try_advisory_xact_lock(hashtextextended(TG_TABLE_SCHEMA, date_part('epoch', now())::bigint)) THEN
-        RETURN NULL;
-      END IF;
-    END IF;
-
-    -- A lone event lets the next writer notify too, so the relay need not look again. After two events within 20 ms, all
-    -- writers skip for 20 ms. An assignment costs less than PERFORM.
-    ignored := setval($name$"postbox".wake$name$, CASE WHEN at_ms < skip_until + 20 THEN at_ms + 20 ELSE at_ms - 1 END)::text
-      || pg_notify(TG_TABLE_SCHEMA, '')::text;
-  END IF;
-
-  RETURN NULL;
-END $body$;
 
 -- Fails the commit of events that need new ids and cannot get them, because they would be sent out of order.
 CREATE FUNCTION "postbox".commit_order_refuse(code text, reason text)
@@ -1570,19 +1056,21 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 10) THEN
 IF ARRAY[
-  'routine is_repeat/0'
+  'column lease.retention_error'
 ] <@ ARRAY(
-SELECT 'routine ' || p.proname || '/' || (
-  SELECT count(*)
-  FROM unnest(p.proargtypes::oid[]) parameter
-  JOIN pg_type t ON t.oid = parameter
-  WHERE t.typnamespace = p.pronamespace)
-FROM pg_proc p
-WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
+SELECT 'column ' || c.relname || '.' || a.attname
+FROM pg_class c
+JOIN pg_attribute a ON a.attrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND c.relkind IN ('r', 'p') AND a.attnum > 0
+UNION ALL
+SELECT 'key ' || c.relname || '.PRIMARY'
+FROM pg_class c
+JOIN pg_index i ON i.indrelid = c.oid
+WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred IS NULL) THEN
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
--- compatible-from: 4
+-- compatible-from: 9
 -- A handler that `postbox consumers rebuild` runs again stores no event, and draws no sequence number.
 
 -- Whether this transaction repeats a handler for `postbox consumers rebuild`. The queue sets that for the transaction.
@@ -1765,9 +1253,228 @@ BEGIN
 
   RETURN NULL;
 END $body$;
+
+-- Before version 8, the trigger had a condition or did not exist. This locks the outbox only then.
+DO $body$
+BEGIN
+  PERFORM "postbox".install_guard()
+  WHERE NOT EXISTS (
+    SELECT
+    FROM pg_catalog.pg_trigger t
+    WHERE t.tgrelid = $name$"postbox".outbox$name$::regclass AND t.tgname = 'guard' AND t.tgqual IS NULL);
+END $body$;
+
+DROP FUNCTION IF EXISTS "postbox".wake() CASCADE;
+
+-- These overloads are unchanged. They must follow the functions that they call.
+CREATE OR REPLACE FUNCTION "postbox".publish(
+  aggregate_type "postbox".outbox_text, aggregate_id anycompatible, event_type text, payload json DEFAULT NULL,
+  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
+  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
+  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE sql AS $body$
+  SELECT "postbox".publish(aggregate_type::text, aggregate_id::text, event_type, payload, payload_binary, headers,
+    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
+$body$;
+
+CREATE OR REPLACE FUNCTION "postbox".publish(
+  aggregate_type "postbox".outbox_text, aggregate_id anycompatible, event_type "postbox".outbox_text, payload jsonb,
+  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
+  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
+  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE sql AS $body$
+  SELECT "postbox".publish(aggregate_type::text, aggregate_id::text, event_type::text, payload::json, payload_binary, headers,
+    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
+$body$;
+
+CREATE OR REPLACE FUNCTION "postbox".next_seq(aggregate_type "postbox".outbox_text, aggregate_id anycompatible) RETURNS bigint
+LANGUAGE sql AS $body$
+  SELECT "postbox".next_seq(aggregate_type::text, aggregate_id::text)
+$body$;
+
+-- The events that have failed, wait, or are delayed or discarded. The comment on the table `held` explains the states.
+CREATE VIEW "postbox".held_event AS
+SELECT
+  stream,
+  event_id,
+  aggregate_type,
+  aggregate_id,
+  event_type,
+  CASE WHEN replay = 0 THEN 'first' WHEN replay > 0 THEN 'replay' ELSE 'dead_letter' END AS delivery,
+  state,
+  attempts,
+  due_at,
+  error,
+
+  -- The stream's policy `dead` when the event died. Release 0.6.0 and earlier ones did not record it.
+  CASE
+    WHEN state = 'dead' AND failing = interval '800000 hours' THEN 'skip'
+    WHEN state = 'dead' AND failing = interval '800001 hours' THEN 'block'
+  END AS died_under,
+
+  -- Sending the event has crashed relays, so its dead letter has no content.
+  (state = 'dead' AND error LIKE 'the relay ended%') IS TRUE AS is_poison
+FROM "postbox".held
+WHERE state <> 'done';
+
+-- A role that may read the table may also read its view.
+DO $body$
+DECLARE
+  reader text;
+BEGIN
+  FOR reader IN
+    SELECT DISTINCT a.grantee::regrole::text
+    FROM pg_class c, aclexplode(c.relacl) a
+    WHERE c.oid = $name$"postbox".held$name$::regclass AND a.privilege_type = 'SELECT' AND a.grantee <> 0
+  LOOP
+    EXECUTE format('GRANT SELECT ON %s TO %s', $name$"postbox".held_event$name$, reader);
+  END LOOP;
+END $body$;
+
+-- A retention error gets a column of its own. Relays queue behind a waiting ALTER TABLE, so each try waits only briefly for
+-- the locks. Writers need neither lock.
+DO $body$
+DECLARE
+  usual_timeout text := current_setting('lock_timeout');
+BEGIN
+  PERFORM set_config('lock_timeout', '1500ms', true);
+
+  FOR attempt IN 1..4 LOOP
+    BEGIN
+      -- The view comes first, as in a query of it. This statement only locks it. LOCK TABLE would lock the outbox too.
+      ALTER VIEW "postbox".lag RESET (security_barrier);
+      LOCK TABLE "postbox".lease;
+      EXIT;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+      IF attempt = 4 THEN
+        RAISE;
+      END IF;
+      PERFORM pg_sleep(1);
+    END;
+  END LOOP;
+
+  PERFORM set_config('lock_timeout', usual_timeout, true);
+END $body$;
+
+ALTER TABLE "postbox".lease ADD COLUMN IF NOT EXISTS retention_error text;
+
+UPDATE "postbox".lease
+SET retention_error = ltrim(substr(error, length('retention:') + 1)), error = NULL
+WHERE error LIKE 'retention:%';
+
+CREATE OR REPLACE VIEW "postbox".lag AS
+SELECT
+  l.stream,
+  l.shard,
+  CASE WHEN l.until > clock_timestamp() THEN l.owner END AS owner,
+  greatest(a.oldest_pending, h.oldest_held) AS oldest_unpublished,   -- excludes dead events; see oldest_dead
+  CASE
+    WHEN p.all_seen THEN p.events
+    -- A backlog that is too large to count is estimated from the ids.
+    ELSE greatest(p.events, (
+      SELECT (o.id - CASE WHEN c.until IS NULL THEN coalesce(c.max_id, 0) ELSE c.last_id END) / l.shards
+      FROM "postbox".outbox o
+      ORDER BY o.id DESC
+      LIMIT 1))
+  END AS pending,
+  NOT p.all_seen AS pending_is_estimate,
+  h.retry,
+  h.waiting,
+  t.delayed,
+  h.dead,
+  t.replay,
+  h.oldest_held,
+  h.oldest_dead,
+  clock_timestamp() - c.at AS last_settled,
+  clock_timestamp() - b.at AS oldest_bin,       -- the time since the cursor passed the oldest retained event
+  -- The stream's error, or else that of the event that failed last.
+  coalesce(l.error, 'retention: ' || l.retention_error, e.error) AS last_error,
+  a.oldest_pending                              -- excludes failed events, and those that wait behind them
+FROM "postbox".lease l
+
+-- c: the shard's position.
+LEFT JOIN LATERAL (
+  SELECT *
+  FROM "postbox".cursor c
+  WHERE c.stream = l.stream AND c.shard = l.shard
+  ORDER BY c.seq DESC
+  LIMIT 1
+) c ON true
+
+-- p: the events after that position. Without a cursor, the snapshot is one in which nothing is visible.
+CROSS JOIN LATERAL "postbox".pending(
+  coalesce(c.since, '1:1:'), c.until, coalesce(c.last_id, 0), coalesce(c.generation, 0), l.shard, l.shards
+) p
+
+-- h: failed events, and those that wait behind them. The age of a replay counts from when it was queued.
+CROSS JOIN LATERAL (
+  SELECT
+    count(*) FILTER (WHERE state = 'retry') AS retry,
+    count(*) FILTER (WHERE state = 'waiting') AS waiting,
+    count(*) FILTER (WHERE state = 'dead') AS dead,
+    clock_timestamp() - min(since) FILTER (WHERE state IN ('retry', 'waiting')) AS oldest_held,
+    clock_timestamp() - min(since) FILTER (WHERE state = 'dead') AS oldest_dead
+  FROM (
+    SELECT
+      stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at, state, attempts,
+      failing, due_at, error, relay, sent_at, held_at, changed_at, replay, act,
+      CASE WHEN replay = 0 THEN event_created_at ELSE held_at END AS since
+    FROM "postbox".held
+  ) h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'waiting', 'dead')
+) h
+
+-- t: events that wait for their time. There may be a million, so this query needs only the index held_due.
+CROSS JOIN LATERAL (
+  SELECT
+    count(*) FILTER (WHERE state = 'delayed') AS delayed,
+    count(*) FILTER (WHERE state = 'replay') AS replay,
+    clock_timestamp() - min(due_at) FILTER (WHERE state = 'delayed' AND due_at < clock_timestamp()) AS oldest_due
+  FROM "postbox".held h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'delayed', 'replay')
+) t
+
+-- b: the checkpoint that passed the oldest retained event. A writer can set created_at, so that column is not used.
+LEFT JOIN LATERAL (
+  SELECT p.at
+  FROM (
+    SELECT CASE WHEN bin < 6 * c.generation THEN '0'::xid8 ELSE txid END AS txid
+    FROM "postbox".outbox
+    WHERE bin >= 0
+    ORDER BY id
+    LIMIT 1
+  ) o
+  CROSS JOIN LATERAL (
+    SELECT at
+    FROM "postbox".cursor p
+    WHERE p.stream = l.stream AND p.shard = l.shard AND p.generation = c.generation
+      AND p.xid > o.txid
+      AND pg_visible_in_snapshot(o.txid, p.since)
+    ORDER BY p.xid
+    LIMIT 1
+  ) p
+) b ON true
+
+-- e: the latest error of a held event.
+LEFT JOIN LATERAL (
+  SELECT error
+  FROM "postbox".held h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'waiting', 'dead') AND error IS NOT NULL
+  ORDER BY changed_at DESC
+  LIMIT 1
+) e ON true
+
+-- a: how long the oldest pending or delayed event has been due.
+CROSS JOIN LATERAL (
+  SELECT greatest(
+    CASE
+      WHEN p.oldest IS NOT NULL THEN greatest(clock_timestamp() - least(p.oldest, clock_timestamp()), interval '0')
+    END,
+    t.oldest_due) AS oldest_pending
+) a;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '16b755c4e332708c', 4);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '48804ea812d23f88', 9);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on
@@ -1797,7 +1504,7 @@ BEGIN
         'migration', 'outbox', 'outbox_0', 'outbox_1', 'outbox_2',
         'outbox_3', 'outbox_4', 'outbox_5', 'outbox_kept', 'cursor',
         'lease', 'relay', 'act', 'held', 'sequence',
-        'wake', 'lag')
+        'wake', 'lag', 'held_event')
     )
     SELECT oid
     FROM pg_class

@@ -41,6 +41,7 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+-- checksum: 3e16146cddfb7333
 -- The consumer's side on PostgreSQL 14 and later: each event has its effect once. It needs neither an outbox nor a relay in
 -- its database. A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does.
 -- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
@@ -50,49 +51,6 @@ EXECUTE $step$
 CREATE FUNCTION "postbox".inbox_retention() RETURNS interval LANGUAGE sql STABLE PARALLEL SAFE
 RETURN interval '30 days';
 
--- Lets go what is older than the retention, in a piece of a bin, both chosen at random, and returns the time. One row in a thousand calls it
--- (below), so that nobody must think of it: it keeps nobody waiting then. Called `alone`, in a transaction of its own, it empties a bin whose rows
--- are all old at once, if nobody uses it, which leaves no dead rows.
-CREATE FUNCTION "postbox".inbox_expire(alone boolean DEFAULT true) RETURNS timestamptz LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp AS $body$
-DECLARE
-  bin   text := $name$"postbox".inbox_$name$ || floor(random() * 8);
-  past  timestamptz := now() - "postbox".inbox_retention();
-  pages bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
-  piece bigint := greatest(floor(random() * (256 + pages)) - 256, 0);
-  page  bigint := piece + floor(random() * least(256, pages - piece));
-  old   boolean;
-  young boolean;
-BEGIN
-  -- Whether there is anything to do a single page tells: mostly there is not.
-  EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
-    INTO old USING format('(%s,0)', page)::tid, format('(%s,0)', page + 1)::tid, past;
-  IF NOT old THEN
-    RETURN now();
-  END IF;
-  young := true;
-  IF alone AND current_setting('transaction_isolation') = 'read committed' THEN -- others may not see the newest row
-    EXECUTE format($look$SELECT EXISTS (SELECT FROM %1$s WHERE ctid >= '(%2$s,0)' AND accepted_at >= $1) OR EXISTS (SELECT FROM %1$s WHERE accepted_at >= $1)$look$,
-      bin, pages - 1) INTO young USING past;     -- where there is one, it is mostly on the last page
-  END IF;
-  IF young THEN
-    EXECUTE format('DELETE FROM %1$s WHERE ctid = ANY (ARRAY(
-      SELECT ctid FROM %1$s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3 FOR UPDATE SKIP LOCKED))', bin)
-      USING format('(%s,0)', piece)::tid, format('(%s,0)', piece + 256)::tid, past;
-    RETURN now();
-  END IF;
-  BEGIN
-    EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
-    EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE accepted_at >= $1)', bin) INTO young USING past;
-    IF NOT young THEN
-      EXECUTE format('TRUNCATE %s', bin);
-    END IF;
-  EXCEPTION WHEN lock_not_available OR object_in_use THEN
-    NULL;                                        -- another time
-  END;
-  RETURN now();
-END $body$;
-
 -- Events that had their effect. The bin is told by the event's own id, of which the first 48 bits are the time of its birth
 -- (UUID version 7): these three of them change every 6.2 days. So an event has the same bin whenever it is delivered, and
 -- that bin's primary key meets every duplicate: there is no edge between two periods. An ORM may write the same by
@@ -100,7 +58,7 @@ END $body$;
 CREATE TABLE "postbox".inbox (
   event_id    uuid        NOT NULL,
   consumer    text        NOT NULL,
-  accepted_at timestamptz NOT NULL DEFAULT CASE WHEN random() < 0.001 THEN "postbox".inbox_expire(false) ELSE now() END
+  accepted_at timestamptz NOT NULL DEFAULT now()
 ) PARTITION BY LIST ((get_byte(uuid_send(event_id), 2) >> 5));
 DO $body$ BEGIN
   FOR bin IN 0..7 LOOP
@@ -146,51 +104,6 @@ EXCEPTION WHEN unique_violation THEN
   RETURN fresh;
 END $body$;
 
--- For effects that add up, and whose order counts. The aggregate's events have the numbers 1, 2, 3, .. (aggregate_seq):
---   apply      it is the next one: have its effect, in this transaction
---   duplicate  it had its effect
---   gap        one before it is missing, and nothing was changed: refuse it and have it delivered again, wait for the missing one, or
---              fetch the aggregate's state from its owner and say so with accept_newer()
--- Another event under the number of the last one is no duplicate: it fails with unique_violation.
-CREATE FUNCTION "postbox".accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
-RETURNS text LANGUAGE plpgsql AS $body$
-DECLARE
-  last record;
-BEGIN
-  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
-    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
-      HINT = 'The service that publishes gives each event its aggregate_seq, as from next_seq().';
-  ELSIF seq = 1 THEN
-    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
-    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
-  ELSE
-    UPDATE "postbox".inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
-    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
-      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
-  END IF;
-  IF FOUND THEN
-    RETURN 'apply';
-  END IF;
-  SELECT p.seq, p.event_id INTO last FROM "postbox".inbox_position p WHERE p.consumer = accept_in_order.consumer
-    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
-  IF last.seq IS NULL OR last.seq < seq THEN
-    RETURN 'gap';
-  ELSIF last.seq = seq AND last.event_id <> event_id THEN
-    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
-      HINT = 'The service that publishes counts wrongly: its numbers must come from next_seq(), or from the version of its own row.';
-  END IF;
-  RETURN 'duplicate';
-END $body$;
-
--- For effects that replace the whole state: true if this version is newer than all that this consumer has applied of the aggregate.
--- An old one that comes late overwrites nothing. It also ends a gap: who fetched the state as of number 57 says so, and 58 is next.
-CREATE FUNCTION "postbox".accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean LANGUAGE plpgsql AS $body$
-BEGIN
-  INSERT INTO "postbox".inbox_position AS p (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, seq)
-  ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
-  RETURN FOUND;
-END $body$;
-
 -- Events whose effect failed for good: what a consumer gives up, with the reason, instead of losing it or standing still. Each stays until
 -- inbox_retry() has the consumer apply it, or inbox_discard() gives it up.
 CREATE TABLE "postbox".inbox_dead (
@@ -211,63 +124,6 @@ BEGIN
   VALUES (consumer, event_id, delivery, payload, error, attempts)
   ON CONFLICT ON CONSTRAINT inbox_dead_pkey DO UPDATE SET error = excluded.error, attempts = excluded.attempts, at = now(), again = false;
 END $body$;
-
--- Has the consumer apply a dead event, or all of them; how many.
-CREATE FUNCTION "postbox".inbox_retry(consumer text, event_id uuid DEFAULT NULL) RETURNS bigint LANGUAGE plpgsql AS $body$
-DECLARE
-  count bigint;
-BEGIN
-  UPDATE "postbox".inbox_dead d SET again = true
-  WHERE d.consumer = inbox_retry.consumer AND (inbox_retry.event_id IS NULL OR d.event_id = inbox_retry.event_id);
-  GET DIAGNOSTICS count = ROW_COUNT;
-  RETURN count;
-END $body$;
-
--- Gives a dead event up: it counts as applied, also when it is delivered again, and the next number of its aggregate may come. False: there is
--- none.
-CREATE FUNCTION "postbox".inbox_discard(consumer text, event_id uuid) RETURNS boolean LANGUAGE plpgsql AS $body$
-DECLARE
-  dead record;
-BEGIN
-  DELETE FROM "postbox".inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.event_id = inbox_discard.event_id
-  RETURNING d.delivery->>'aggregate_type' AS type, d.delivery->>'aggregate_id' AS id,
-    CASE WHEN (d.delivery->>'in_order')::boolean THEN (d.delivery->>'aggregate_seq')::bigint END AS seq INTO dead;
-  IF NOT FOUND THEN
-    RETURN false;
-  ELSIF EXISTS (SELECT FROM "postbox".inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.delivery->>'aggregate_type' = dead.type
-    AND d.delivery->>'aggregate_id' = dead.id AND (d.delivery->>'aggregate_seq')::bigint < dead.seq AND NOT EXISTS ( -- it may have come again, and was applied
-      SELECT FROM "postbox".inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id
-        AND p.seq >= (d.delivery->>'aggregate_seq')::bigint)) THEN
-    RAISE EXCEPTION 'an event before number % of %/% is dead, too', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
-      HINT = 'Retry or discard dead events of an aggregate in the order of their numbers.';
-  END IF;
-  PERFORM "postbox".accept(consumer, event_id);
-  IF dead.seq = 1 THEN
-    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, dead.type, dead.id, 1, event_id)
-    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
-  ELSIF dead.seq > 1 THEN
-    UPDATE "postbox".inbox_position p SET seq = dead.seq, event_id = inbox_discard.event_id, changed_at = now()
-    WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq = dead.seq - 1;
-    IF NOT FOUND AND NOT EXISTS (
-      SELECT FROM "postbox".inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq >= dead.seq) THEN
-      RAISE EXCEPTION 'an event before number % of %/% has not come', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
-        HINT = 'Have it replayed, or say with accept_newer() up to which number the state is known.';
-    END IF;
-  END IF;
-  RETURN true;
-END $body$;
-
--- For a consumer that is to have its effects again, as an index that is built anew from a replay: forgets what it accepted. For the tables'
--- owner. How many events.
-CREATE FUNCTION "postbox".inbox_forget(consumer text) RETURNS bigint LANGUAGE plpgsql AS $body$
-DECLARE
-  count bigint;
-BEGIN
-  DELETE FROM "postbox".inbox i WHERE i.consumer = inbox_forget.consumer;
-  GET DIAGNOSTICS count = ROW_COUNT;
-  DELETE FROM "postbox".inbox_position p WHERE p.consumer = inbox_forget.consumer;
-  RETURN count;
-END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum) VALUES ('inbox', 1, '3e16146cddfb7333');
@@ -277,8 +133,8 @@ DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'inbox' AND version = 2) THEN
 ALTER TABLE "postbox".migration ADD COLUMN IF NOT EXISTS compatible_from integer;
 IF ARRAY[
-  'routine to_event_id/0', 'routine accept_any/0', 'routine accept_in_order/1',
-  'routine accept_newer/1', 'routine check_position_key/0'
+  'routine to_event_id/0', 'routine accept_any/0', 'routine check_position_key/0',
+  'routine accept_newer/1'
 ] <@ ARRAY(
 SELECT 'routine ' || p.proname || '/' || (
   SELECT count(*)
@@ -291,6 +147,7 @@ WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
+-- checksum: 0588030e2de8e0b6
 -- Lets consumers use event ids that are not UUIDs, and aggregate ids of any type. Reports an aggregate id that is too long
 -- for the table `inbox_position` as PB008.
 
@@ -320,16 +177,6 @@ $body$;
 -- call that fits a version 1 function therefore still reaches that function.
 CREATE DOMAIN "postbox".inbox_text AS text;
 
-CREATE FUNCTION "postbox".accept_in_order(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint, event_id uuid)
-RETURNS text LANGUAGE sql AS $body$
-  SELECT "postbox".accept_in_order(consumer::text, aggregate_type, aggregate_id::text, seq, event_id)
-$body$;
-
-CREATE FUNCTION "postbox".accept_newer(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint)
-RETURNS boolean LANGUAGE sql AS $body$
-  SELECT "postbox".accept_newer(consumer::text, aggregate_type, aggregate_id::text, seq)
-$body$;
-
 -- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
 -- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
 CREATE FUNCTION "postbox".check_position_key(consumer text, aggregate_type text, aggregate_id text) RETURNS void LANGUAGE plpgsql AS $body$
@@ -349,39 +196,6 @@ END $body$;
 -- caller's privileges and changes nothing.
 GRANT EXECUTE ON FUNCTION "postbox".check_position_key(text, text, text) TO PUBLIC;
 
-CREATE OR REPLACE FUNCTION "postbox".accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
-RETURNS text LANGUAGE plpgsql AS $body$
-DECLARE
-  last record;
-BEGIN
-  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
-    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
-      HINT = 'The producer must give each event an aggregate_seq, for example from next_seq().';
-  ELSIF seq = 1 THEN
-    IF octet_length(consumer || aggregate_type || aggregate_id) > 2600 THEN
-      PERFORM "postbox".check_position_key(consumer, aggregate_type, aggregate_id);
-    END IF;
-    INSERT INTO "postbox".inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
-    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
-  ELSE
-    UPDATE "postbox".inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
-    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
-      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
-  END IF;
-  IF FOUND THEN
-    RETURN 'apply';
-  END IF;
-  SELECT p.seq, p.event_id INTO last FROM "postbox".inbox_position p WHERE p.consumer = accept_in_order.consumer
-    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
-  IF last.seq IS NULL OR last.seq < seq THEN
-    RETURN 'gap';
-  ELSIF last.seq = seq AND last.event_id <> event_id THEN
-    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
-      HINT = 'The producer must take its numbers from next_seq(), or from the version of its own row.';
-  END IF;
-  RETURN 'duplicate';
-END $body$;
-
 CREATE OR REPLACE FUNCTION "postbox".accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean
 LANGUAGE plpgsql AS $body$
 BEGIN
@@ -392,6 +206,11 @@ BEGIN
   ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
   RETURN FOUND;
 END $body$;
+
+CREATE FUNCTION "postbox".accept_newer(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint)
+RETURNS boolean LANGUAGE sql AS $body$
+  SELECT "postbox".accept_newer(consumer::text, aggregate_type, aggregate_id::text, seq)
+$body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('inbox', 2, '0588030e2de8e0b6', 1);
@@ -415,6 +234,7 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
+-- checksum: 46687723dce7b910
 -- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id. No plan
 -- depends on the statistics of an empty table.
 
@@ -575,6 +395,9 @@ BEGIN
   RETURN now();
 END $body$;
 
+ALTER TABLE "postbox".inbox
+  ALTER COLUMN accepted_at SET DEFAULT CASE WHEN random() < 0.001 THEN "postbox".inbox_expire(false) ELSE now() END;
+
 CREATE OR REPLACE FUNCTION "postbox".inbox_forget(consumer text)
 RETURNS bigint
 LANGUAGE plpgsql
@@ -654,6 +477,11 @@ BEGIN
 
   RETURN 'duplicate';
 END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".accept_in_order(consumer "postbox".inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint, event_id uuid)
+RETURNS text LANGUAGE sql AS $body$
+  SELECT "postbox".accept_in_order(consumer::text, aggregate_type, aggregate_id::text, seq, event_id)
+$body$;
 
 CREATE OR REPLACE FUNCTION "postbox".inbox_retry(consumer text, event_id uuid DEFAULT NULL)
 RETURNS bigint
@@ -916,17 +744,8 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
--- The receive queue on PostgreSQL 14 and later. It needs the inbox. "postbox" stands for the quoted name of the schema.
---
---   receiver:  queue_enqueue(..)                          in a transaction of its own
---   worker:    take(consumer, max)                        in a transaction of its own; returns events and their lease
---              BEGIN; complete(lease); handler; COMMIT    at any isolation level
---              fail(lease, error) or defer(lease, ..)     after a rollback
---
--- The handler's transaction writes only its lease. The next take(), by any worker, does the bookkeeping.
---
--- These tables swing between empty and huge, so the functions fix their plans instead of trusting statistics. Plain index scans
--- also mark dead entries for later scans to skip, and keep a SERIALIZABLE handler from locking a whole table.
+-- checksum: 4f9c845c37ffb4fc
+-- The receive queue. It needs the inbox. schema/current explains each table in its present form.
 
 -- Each consumer's policy. The receiver stores it from its configuration.
 CREATE TABLE "postbox".queue_consumer (
@@ -1061,370 +880,37 @@ LEFT JOIN (
   WHERE s.state = 'done'
 ) done ON done.consumer = e.consumer AND done.lane = e.lane AND e.id BETWEEN done.first AND done.last;
 
--- Points each lane to its first remaining event, or removes it. The lock waits for a receiver that is adding to the lane, and the
--- next statement has a new snapshot that shows those events. That needs READ COMMITTED.
-CREATE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[]) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  this  uuid;
-  start bigint;
-  first record;
-BEGIN
-  FOREACH this IN ARRAY lanes LOOP
-    SELECT l.head INTO start FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.lane = this FOR UPDATE;
-    SELECT e.id, e.state, e.retry_at INTO first FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
-    ORDER BY e.id LIMIT 1;
-    IF FOUND THEN
-      UPDATE "postbox".queue_lane l
-      SET head = first.id, due_at = CASE WHEN first.state = 'dead' THEN 'infinity' ELSE greatest(first.retry_at, now()) END
-      WHERE l.consumer = consumer AND l.lane = this;
-    ELSE
-      DELETE FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.lane = this;
-    END IF;
-  END LOOP;
-END $body$;
-
--- Moves an event from outside its lane to the lane's end. The caller has locked the receiver's row.
-CREATE FUNCTION "postbox".queue_append(consumer text, lane uuid, id bigint) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  new_id bigint;
-BEGIN
-  UPDATE "postbox".queue_receiver r SET last_id = r.last_id + 1 WHERE r.consumer = consumer RETURNING r.last_id INTO STRICT new_id;
-  UPDATE "postbox".queue e SET id = new_id, state = 'suspect', attempts = 0, retry_at = NULL
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head) VALUES (consumer, lane, new_id)
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE SET head = l.head WHERE false;
-END $body$;
-
--- Moves a lane's early events into it, for as long as their numbers are consecutive, and returns how many. Up to the number `through`,
--- gaps are given up. The caller has locked the receiver's row, and reserves the ids after `last_id`.
-CREATE FUNCTION "postbox".queue_promote(consumer text, lane uuid, through bigint, last_id bigint) RETURNS integer LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  seq   bigint := coalesce((SELECT p.seq FROM "postbox".queue_position p WHERE p.consumer = consumer AND p.lane = lane), 0);
-  moved integer := 0;
-  early record;
-BEGIN
-  FOR early IN
-    SELECT e.id, e.aggregate_seq FROM "postbox".queue e WHERE e.consumer = consumer AND e.lane = lane AND e.state = 'early'
-    ORDER BY e.aggregate_seq, e.id
-  LOOP
-    EXIT WHEN early.aggregate_seq > through AND early.aggregate_seq - 1 > seq;
-    IF early.aggregate_seq <= seq THEN
-      UPDATE "postbox".queue e SET state = 'skipped', error = 'the aggregate has already passed this aggregate_seq'
-      WHERE e.consumer = consumer AND e.lane = lane AND e.id = early.id;
-      CONTINUE;
-    END IF;
-    seq := early.aggregate_seq;
-    moved := moved + 1;
-    UPDATE "postbox".queue e SET id = last_id + moved, state = CASE
-      WHEN e.error IS NULL THEN 'new'
-      WHEN (SELECT c.dead_blocks FROM "postbox".queue_consumer c WHERE c.consumer = consumer) THEN 'dead'
-      ELSE 'skipped' END
-    WHERE e.consumer = consumer AND e.lane = lane AND e.id = early.id;
-  END LOOP;
-  IF moved > 0 THEN
-    INSERT INTO "postbox".queue_position (consumer, lane, seq) VALUES (consumer, lane, seq)
-    ON CONFLICT ON CONSTRAINT queue_position_pkey DO UPDATE SET seq = excluded.seq;
-    INSERT INTO "postbox".queue_lane AS l (consumer, lane, head) VALUES (consumer, lane, last_id + 1)
-    ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE SET head = l.head WHERE false;
-  END IF;
-  RETURN moved;
-END $body$;
-
--- Adds the events that the inbox does not know, in array order, and returns their number. The ids must be distinct, and `messages`
--- also counts the repeats that the caller has removed. Returns NULL if `term` is set and another receiver has taken over.
-CREATE FUNCTION "postbox".queue_enqueue(consumer text, term text, messages integer, event_ids uuid[], lanes uuid[], states text[],
-  errors text[], topics text[], event_types text[], aggregate_types text[], aggregate_ids text[], aggregate_seqs bigint[],
-  schema_versions integer[], content_types text[], headers json[], payloads bytea[]) RETURNS integer LANGUAGE plpgsql
-SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  last_id bigint;
-  fresh   uuid[];
-  this    uuid;
-BEGIN
-  IF current_setting('synchronous_commit') = 'off' THEN           -- the broker forgets these messages after the commit
-    PERFORM set_config('synchronous_commit', 'on', true);
-  END IF;
-  SELECT r.last_id INTO last_id FROM "postbox".queue_receiver r WHERE r.consumer = consumer AND (term IS NULL OR r.term = term) FOR UPDATE;
-  IF NOT FOUND THEN
-    RETURN NULL;
-  END IF;
-  fresh := "postbox".accept_all(consumer, event_ids);
-  WITH stored AS (
-    INSERT INTO "postbox".queue AS e (consumer, id, event_id, lane, state, is_raw, error, topic, event_type, aggregate_type,
-      aggregate_id, aggregate_seq, schema_version, content_type, headers, payload)
-    SELECT consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw', m.error, m.topic,
-      m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq, m.schema_version, m.content_type, m.header, m.payload
-    FROM (
-      SELECT generate_series(1, cardinality(event_ids)) AS n, unnest(event_ids) AS event_id, unnest(lanes) AS lane,
-        unnest(states) AS state, unnest(errors) AS error, unnest(topics) AS topic, unnest(event_types) AS event_type,
-        unnest(aggregate_types) AS aggregate_type, unnest(aggregate_ids) AS aggregate_id, unnest(aggregate_seqs) AS aggregate_seq,
-        unnest(schema_versions) AS schema_version, unnest(content_types) AS content_type, unnest(headers) AS header,
-        unnest(payloads) AS payload
-    ) m
-    WHERE m.state <> 'ignored' AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))
-    RETURNING e.lane, e.id, e.state)
-  -- The lanes are locked last, because workers skip or wait for them until the commit.
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-  SELECT consumer, s.lane, min(s.id) FROM stored s WHERE s.state IN ('new', 'dead') GROUP BY s.lane ORDER BY s.lane
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE SET head = l.head WHERE false;
-  last_id := last_id + cardinality(event_ids);
-  IF 'early' = ANY (states) THEN
-    FOR this IN SELECT DISTINCT m.lane FROM unnest(lanes, states) m (lane, state) WHERE m.state = 'early' ORDER BY 1 LOOP
-      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
-    END LOOP;
-  END IF;
-  UPDATE "postbox".queue_receiver r
-  SET last_id = last_id, received = r.received + cardinality(fresh), duplicates = r.duplicates + messages - cardinality(fresh)
-  WHERE r.consumer = consumer;
-  PERFORM pg_notify('postbox_queue', consumer) WHERE cardinality(fresh) > 0;
-  RETURN cardinality(fresh);
-END $body$;
-
--- Records the outcome of the leases that have ended, and releases their lanes. It needs READ COMMITTED.
-CREATE FUNCTION "postbox".queue_settle(consumer text) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off
-SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  lease   record;
-  run     integer;
-  applied uuid[];
-  lanes   uuid[] := '{}';
-BEGIN
-  FOR lease IN
-    SELECT s.ctid, s.* FROM "postbox".queue_lease s
-    WHERE s.consumer = consumer AND (s.state <> 'open' OR s.expires_at <= now()) FOR UPDATE SKIP LOCKED
-  LOOP
-    -- A slow handler may have rolled back just now. It gets a moment to call fail() or defer().
-    IF lease.state = 'open' AND NOT lease.is_overdue THEN
-      UPDATE "postbox".queue_lease s SET is_overdue = true, expires_at = clock_timestamp() + least(c.lease_ms, 1000) * interval '1 ms'
-      FROM "postbox".queue_consumer c WHERE s.ctid = lease.ctid AND c.consumer = consumer;
-      CONTINUE;
-    END IF;
-    applied := '{}';
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      IF lease.state = 'done' THEN
-        WITH gone AS (
-          DELETE FROM "postbox".queue e
-          WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-            AND e.state IN ('new', 'suspect')
-          RETURNING e.event_id)
-        SELECT applied || array_agg(g.event_id) INTO applied FROM gone g;
-      ELSIF lease.state = 'deferred' THEN
-        UPDATE "postbox".queue e SET retry_at = lease.retry_at, error = coalesce(lease.error, 'the handler deferred the event')
-        WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
-      ELSIF cardinality(lease.lanes) > 1 OR lease.firsts[run] < lease.lasts[run] THEN -- the culprit is unknown: no attempt is used
-        UPDATE "postbox".queue e SET state = 'suspect'
-        WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-          AND e.state = 'new';
-      ELSE
-        UPDATE "postbox".queue e SET
-          attempts = e.attempts + 1,
-          error = coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed'),
-          retry_at = now() + least(c.backoff_ms * 2 ^ least(e.attempts, 40), c.backoff_max_ms) * interval '1 ms',
-          state = CASE WHEN e.attempts + 1 < c.attempts_max THEN 'suspect' WHEN c.dead_blocks THEN 'dead' ELSE 'skipped' END
-        FROM "postbox".queue_consumer c
-        WHERE c.consumer = consumer AND e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
-      END IF;
-    END LOOP;
-    IF lease.state = 'done' THEN
-      INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids) VALUES (consumer, lease.ended_at, lease.id, applied);
-    END IF;
-    DELETE FROM "postbox".queue_lease s WHERE s.ctid = lease.ctid;
-    lanes := lanes || lease.lanes;
-  END LOOP;
-  IF cardinality(lanes) > 1 THEN
-    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
-  END IF;
-  IF cardinality(lanes) > 0 THEN
-    PERFORM "postbox".queue_advance(consumer, lanes);
-  END IF;
-END $body$;
-
--- Deletes some old times of application, and some discarded events that are older than the inbox's retention.
-CREATE FUNCTION "postbox".queue_expire(consumer text) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $body$
-#variable_conflict use_variable
-BEGIN
-  DELETE FROM "postbox".queue_applied WHERE ctid = ANY (ARRAY(
-    SELECT a.ctid FROM "postbox".queue_applied a WHERE a.consumer = consumer AND a.applied_at < now() - interval '1 day'
-    LIMIT 1000 FOR UPDATE SKIP LOCKED));
-  DELETE FROM "postbox".queue WHERE ctid = ANY (ARRAY(
-    SELECT e.ctid FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.state = 'discarded' AND e.received_at < now() - "postbox".inbox_retention()
-    LIMIT 1000 FOR UPDATE SKIP LOCKED));
-END $body$;
-
--- Leases up to `max` events, from the lanes that have been due for longest. Apply them in the order returned, in one transaction.
-CREATE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
-RETURNS TABLE (lease uuid, event_id uuid, event_type text, aggregate_type text, aggregate_id text, aggregate_seq bigint,
-  schema_version integer, content_type text, headers json, payload bytea, topic text, attempts integer, received_at timestamptz)
+CREATE FUNCTION "postbox".fail(lease uuid, error text)
+RETURNS boolean
 LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  policy  record;
-  due     refcursor;
-  this    record;
-  event   record;
-  room    integer := max;
-  bytes   bigint := 0;
-  runs    integer := 0;
-  lanes   uuid[];
-  firsts  bigint[];
-  lasts   bigint[];
+SET enable_seqscan = off
+AS $body$
 BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own' USING ERRCODE = 'PB010',
-      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
-  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max USING ERRCODE = 'PB012';
-  END IF;
-  SELECT c.lease_ms, c.is_paused INTO policy FROM "postbox".queue_consumer c WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer) USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-  -- The handler's commit flushes this one too. If a server crash loses this transaction, the next take() repeats its work.
-  PERFORM set_config('synchronous_commit', 'off', true);
-  PERFORM "postbox".queue_settle(consumer);
-  IF random() < 0.01 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-  IF policy.is_paused THEN
-    RETURN;
-  END IF;
-
-  OPEN due FOR                                                    -- a FOR loop would read ahead, and lock lanes that it does not need
-    SELECT l.lane, l.head FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at FOR NO KEY UPDATE SKIP LOCKED;
-  WHILE room > 0 LOOP
-    FETCH due INTO this;
-    EXIT WHEN NOT FOUND;
-    FOR event IN
-      SELECT e.* FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id LIMIT room
-    LOOP
-      EXIT WHEN event.state = 'dead';
-      bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
-        room := 0;
-        EXIT;
-      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
-        runs := runs + 1;
-        lanes[runs] := this.lane;
-        firsts[runs] := event.id;
-        lease := coalesce(lease, gen_random_uuid());
-      END IF;
-      lasts[runs] := event.id;
-      event_id := event.event_id;
-      event_type := event.event_type;
-      aggregate_type := event.aggregate_type;
-      aggregate_id := event.aggregate_id;
-      aggregate_seq := event.aggregate_seq;
-      schema_version := event.schema_version;
-      content_type := event.content_type;
-      headers := event.headers;
-      payload := event.payload;
-      topic := event.topic;
-      attempts := event.attempts;
-      received_at := event.received_at;
-      RETURN NEXT;
-      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-      EXIT WHEN room = 0;
-    END LOOP;
-    IF this.lane = lanes[runs] THEN
-      UPDATE "postbox".queue_lane l SET due_at = NULL WHERE l.consumer = consumer AND l.lane = this.lane;
-    ELSIF room > 0 THEN                                           -- its first event arrived dead
-      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
-    END IF;
-  END LOOP;
-  CLOSE due;
-  IF runs > 0 THEN
-    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
-  END IF;
-END $body$;
-
--- Call this first in the handler's transaction. The lease's events count as applied if that transaction commits, and its row lock
--- keeps the lease for as long as the handler runs. It raises an error if the lease has ended, so that the effect cannot commit.
-CREATE FUNCTION "postbox".complete(lease uuid) RETURNS void LANGUAGE plpgsql SET enable_seqscan = off AS $body$
-DECLARE
-  taker xid8;
-BEGIN
-  UPDATE "postbox".queue_lease s SET state = 'done', ended_at = clock_timestamp() WHERE s.id = lease AND s.state = 'open'
-  RETURNING s.taken_by INTO taker;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'lease % has ended', lease USING ERRCODE = 'PB009',
-      HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
-  ELSIF taker = pg_current_xact_id() THEN
-    RAISE EXCEPTION 'take() is not committed yet' USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
-  END IF;
-END $body$;
-
--- Call this after the rollback. False: the lease had already ended, perhaps because a commit that seemed to fail succeeded.
-CREATE FUNCTION "postbox".fail(lease uuid, error text) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off AS $body$
-BEGIN
-  UPDATE "postbox".queue_lease s SET state = 'failed', error = left(coalesce(fail.error, 'the handler failed'), 4000)
+  UPDATE "postbox".queue_lease s
+  SET state = 'failed', error = left(coalesce(fail.error, 'the handler failed'), 4000)
   WHERE s.id = lease AND s.state = 'open';
+
   RETURN FOUND;
 END $body$;
 
--- Like fail(), but uses no attempt. The events are due again after `seconds`.
-CREATE FUNCTION "postbox".defer(lease uuid, seconds double precision, reason text DEFAULT NULL) RETURNS boolean LANGUAGE plpgsql
-SET enable_seqscan = off AS $body$
+CREATE FUNCTION "postbox".defer(lease uuid, seconds double precision, reason text DEFAULT NULL)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
 BEGIN
   IF (seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'seconds is %, but must be 0 to 2592000 (30 days)', seconds USING ERRCODE = 'PB012';
+    RAISE EXCEPTION 'seconds is %, but must be 0 to 2592000 (30 days)', seconds
+      USING ERRCODE = 'PB012';
   END IF;
-  UPDATE "postbox".queue_lease s SET state = 'deferred', retry_at = clock_timestamp() + seconds * interval '1 s', error = left(reason, 4000)
+
+  UPDATE "postbox".queue_lease s
+  SET state = 'deferred', retry_at = clock_timestamp() + seconds * interval '1 s', error = left(reason, 4000)
   WHERE s.id = lease AND s.state = 'open';
+
   RETURN FOUND;
 END $body$;
 
--- Retries or discards one event, and returns the number of events that changed. An event in a leased lane stays as it is. A retry
--- of an early event gives up the numbers before it. It needs READ COMMITTED, and calls in the order of the lanes.
-CREATE FUNCTION "postbox".queue_resolve(consumer text, lane uuid, id bigint, verb text) RETURNS integer LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  last_id   bigint;
-  is_leased boolean;
-  event     record;
-  changed   integer := 1;
-BEGIN
-  SELECT r.last_id INTO STRICT last_id FROM "postbox".queue_receiver r WHERE r.consumer = consumer FOR UPDATE;
-  SELECT l.due_at IS NULL INTO is_leased FROM "postbox".queue_lane l WHERE l.consumer = consumer AND l.lane = lane FOR UPDATE;
-  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') AS is_in_lane INTO event FROM "postbox".queue e
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  IF NOT FOUND OR event.is_in_lane AND is_leased THEN
-    RETURN 0;
-  ELSIF verb = 'discard' THEN
-    UPDATE "postbox".queue e SET state = 'discarded' WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  ELSIF event.is_in_lane OR event.is_raw THEN
-    UPDATE "postbox".queue e SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, attempts = 0, retry_at = NULL
-    WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  ELSIF event.state = 'early' THEN
-    changed := "postbox".queue_promote(consumer, lane, event.aggregate_seq, last_id);
-    UPDATE "postbox".queue_receiver r SET last_id = last_id + changed WHERE r.consumer = consumer;
-  ELSE
-    PERFORM "postbox".queue_append(consumer, lane, id);
-  END IF;
-  IF event.is_in_lane THEN
-    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
-  END IF;
-  PERFORM pg_notify('postbox_queue', consumer);
-  RETURN changed;
-END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum) VALUES ('queue', 1, '4f9c845c37ffb4fc');
@@ -1455,25 +941,15 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- The protocol of the libraries' workers, in which only a handler that has returned can complete its event. take(), complete(),
--- fail() and defer() keep working beside it.
---
---   dispatcher:  CALL dispatch(..)                                          at least once a second
---   handler:     BEGIN; begin_lease(lease); handler; finish_lease(lease); COMMIT
---                CALL end_lease(lease, outcome, ..)                         after a rollback
---   shutdown:    CALL leave_queue(..)
---
--- The procedures commit before they reply, so a client that goes silent holds no lock. Call them outside a transaction.
+-- checksum: ee15dcfeb902d16a
+-- The heartbeats and the leases of the libraries' workers.
 
--- Existing consumers may have handlers that commit and then succeed, so only new consumers refuse that commit.
 ALTER TABLE "postbox".queue_consumer
   ADD COLUMN refuses_commit boolean NOT NULL DEFAULT false,
   ADD COLUMN event_types    text;                                 -- a JSON array, or null for all types
 ALTER TABLE "postbox".queue_consumer
   ALTER COLUMN refuses_commit SET DEFAULT true;
 
--- begin_lease() sets the state `started`, and finish_lease() replaces it in the same transaction. If another transaction can see
--- that state, the handler has committed by itself. end_lease() and queue_sweep() describe the other new states.
 ALTER TABLE "postbox".queue_lease
   ADD COLUMN worker         uuid,                                 -- null for a lease from take()
   ADD COLUMN taken_at       timestamptz NOT NULL DEFAULT now(),
@@ -1493,7 +969,7 @@ CREATE TABLE "postbox".queue_worker (
   id          uuid        NOT NULL,
   name        text        NOT NULL,
   concurrency integer     NOT NULL,
-  held        jsonb       NOT NULL,                               -- see dispatch()
+  held        jsonb       NOT NULL,                               -- see dispatch_leases()
   started_at  timestamptz NOT NULL DEFAULT now(),
   seen_at     timestamptz NOT NULL,
   due_from    timestamptz NOT NULL,                               -- at seen_at, no lane was due before this
@@ -1507,7 +983,10 @@ CREATE TABLE "postbox".queue_counter (
   ignored  bigint NOT NULL DEFAULT 0                              -- events whose type the consumer does not list
 ) WITH (fillfactor = 20);
 
-CREATE FUNCTION "postbox".queue_count(consumer text, failures bigint, ignored bigint) RETURNS void LANGUAGE sql AS $body$
+CREATE FUNCTION "postbox".queue_count(consumer text, failures bigint, ignored bigint)
+RETURNS void
+LANGUAGE sql
+AS $body$
   INSERT INTO "postbox".queue_counter AS c (consumer, failures, ignored)
   SELECT $1, $2, $3
   WHERE $2 + $3 > 0
@@ -1515,412 +994,15 @@ CREATE FUNCTION "postbox".queue_count(consumer text, failures bigint, ignored bi
   SET failures = c.failures + excluded.failures, ignored = c.ignored + excluded.ignored
 $body$;
 
--- Records the outcome of a lease whose events were not applied. Returns `failure`, `ignored` or null, for the counters.
-CREATE FUNCTION "postbox".queue_record(lease "postbox".queue_lease) RETURNS text LANGUAGE plpgsql AS $body$
-DECLARE
-  policy    "postbox".queue_consumer;
-  dead      text;
-  is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
-BEGIN
-  IF lease.state = 'released' THEN
-    RETURN NULL;
-  END IF;
-
-  SELECT c.* INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = lease.consumer;
-  dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
-
-  IF lease.state = 'deferred' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET retry_at = lease.retry_at, error = coalesce(lease.error, 'the handler deferred the event'), last_outcome = NULL
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  -- Any event of the lease may have left writes, so none of them runs again by itself.
-  IF lease.state = 'ended' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = dead, attempts = e.attempts + 1, last_outcome = NULL,
-        error = 'the handler ended its own transaction, so some of its writes may have stayed: '
-          || coalesce(lease.error, 'the worker stopped before the handler returned')
-          || '; hint: remove the commit or rollback, and check those writes before you retry the event'
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN 'failure';
-  END IF;
-
-  -- The culprit is unknown, so no attempt is used. Each event runs alone next time.
-  IF is_batch OR lease.state = 'abandoned' AND NOT lease.is_trial THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = 'suspect', last_outcome = CASE WHEN lease.state = 'abandoned' AND NOT is_batch THEN lease.state END
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field.
-  IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
-    DELETE FROM "postbox".queue e
-    WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1]
-      AND e.event_type <> '' AND NOT policy.event_types::jsonb @> to_jsonb(e.event_type);
-    IF FOUND THEN
-      RETURN 'ignored';
-    END IF;
-
-    UPDATE "postbox".queue e
-    SET state = 'suspect', retry_at = now() + interval '5 s', error = lease.error, last_outcome = 'unhandled'
-    WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-    RETURN NULL;
-  END IF;
-
-  UPDATE "postbox".queue e
-  SET attempts = e.attempts + 1,
-    error = coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed'),
-    retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
-    state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
-    last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
-  WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-  RETURN 'failure';
-END $body$;
-
--- Deletes ended leases that the caller has locked, records their outcomes, and releases their lanes.
-CREATE FUNCTION "postbox".queue_close(consumer text, leases tid[]) RETURNS void LANGUAGE plpgsql AS $body$
-#variable_conflict use_variable
-DECLARE
-  lease    "postbox".queue_lease;
-  applied  uuid[];
-  lanes    uuid[] := '{}';
-  outcomes text[] := '{}';
-BEGIN
-  IF cardinality(leases) = 0 THEN
-    RETURN;
-  END IF;
-
-  FOR lease IN
-    DELETE FROM "postbox".queue_lease s
-    WHERE s.ctid = ANY (leases)
-    RETURNING s.*
-  LOOP
-    lanes := lanes || lease.lanes;
-    IF lease.state <> 'done' THEN
-      outcomes := outcomes || "postbox".queue_record(lease);
-      CONTINUE;
-    END IF;
-
-    applied := '{}';
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      WITH gone AS (
-        DELETE FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.lane = lease.lanes[run] AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-          AND e.state IN ('new', 'suspect')
-        RETURNING e.event_id)
-      SELECT applied || array_agg(g.event_id) INTO applied
-      FROM gone g;
-    END LOOP;
-
-    INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
-    VALUES (consumer, lease.ended_at, lease.id, applied);
-  END LOOP;
-
-  PERFORM "postbox".queue_advance(consumer, ARRAY(SELECT unnest(lanes) ORDER BY 1));
-
-  IF cardinality(outcomes) > 0 THEN
-    PERFORM "postbox".queue_count(consumer, cardinality(array_positions(outcomes, 'failure')),
-      cardinality(array_positions(outcomes, 'ignored')));
-  END IF;
-END $body$;
-
--- Closes all leases that have ended or expired. A worker's leases last for as long as its heartbeats arrive, and are then
--- `abandoned`. Those that the calling worker no longer holds were never started, and are `released`.
-CREATE FUNCTION "postbox".queue_sweep(consumer text, worker uuid, held jsonb) RETURNS void LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $body$
-#variable_conflict use_variable
-DECLARE
-  lease    record;
-  term     interval;
-  closing  tid[] := '{}';
-BEGIN
-  SELECT c.lease_ms * interval '1 ms' INTO term
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- A live worker's lease is not even locked, because end_lease() terminates a session that holds that lock.
-  -- A handler that has committed holds no lock, and giving it up makes its event dead. It therefore gets more time.
-  FOR lease IN
-    SELECT s.ctid, s.state, s.worker, s.is_overdue
-    FROM "postbox".queue_lease s
-    WHERE s.consumer = consumer
-      AND CASE
-        WHEN s.state NOT IN ('open', 'started') THEN true
-        WHEN s.worker = worker THEN held -> s.id::text IS NULL
-        ELSE s.expires_at <= now() AND NOT EXISTS (
-          SELECT
-          FROM "postbox".queue_worker w
-          WHERE w.consumer = consumer AND w.id = s.worker
-            AND w.seen_at > now() - greatest(term * CASE s.state WHEN 'started' THEN 10 ELSE 1 END, interval '3 s'))
-      END
-    FOR UPDATE SKIP LOCKED
-  LOOP
-    IF lease.state NOT IN ('open', 'started') THEN
-      closing := closing || lease.ctid;
-      CONTINUE;
-    END IF;
-
-    -- A slow handler may have rolled back just now. It gets a moment to report its outcome.
-    IF (lease.worker = worker) IS NOT TRUE AND NOT lease.is_overdue THEN
-      UPDATE "postbox".queue_lease s
-      SET is_overdue = true, expires_at = clock_timestamp() + least(term, interval '1 s')
-      WHERE s.ctid = lease.ctid;
-      CONTINUE;
-    END IF;
-
-    UPDATE "postbox".queue_lease s
-    SET state = CASE
-      WHEN s.state = 'started' THEN 'ended'
-      WHEN s.worker = worker THEN 'released'
-      WHEN s.worker IS NULL THEN 'failed'
-      ELSE 'abandoned'
-    END
-    WHERE s.ctid = lease.ctid
-    RETURNING closing || s.ctid INTO closing;
-  END LOOP;
-
-  PERFORM "postbox".queue_close(consumer, closing);
-END $body$;
-
--- take() calls this, and must understand the leases of dispatch() too.
-CREATE OR REPLACE FUNCTION "postbox".queue_settle(consumer text) RETURNS void LANGUAGE plpgsql AS $body$
-BEGIN
-  PERFORM "postbox".queue_sweep(consumer, NULL, NULL);
-END $body$;
-
--- Stores a heartbeat, and returns the time before which no lane is due.
-CREATE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
-RETURNS timestamptz LANGUAGE plpgsql AS $body$
-#variable_conflict use_variable
-DECLARE
-  due_from timestamptz;
-BEGIN
-  -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
-  SELECT least(min(l.due_at), now() - interval '250 ms') INTO due_from
-  FROM "postbox".queue_lane l
-  WHERE l.consumer = consumer AND l.due_at <= now();
-
-  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from)
-  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from)
-  ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
-  SET held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
-
-  DELETE FROM "postbox".queue_worker
-  WHERE ctid = ANY (ARRAY(
-    SELECT w.ctid
-    FROM "postbox".queue_worker w
-    WHERE w.consumer = consumer AND w.seen_at < now() - interval '1 hour'
-    FOR UPDATE SKIP LOCKED));
-
-  RETURN due_from;
-END $body$;
-
--- Leases up to `max` batches, and returns their events as JSON objects.
---
--- After a crash, any of the worker's events may be the cause. Each gets a trial: it starts at once, and beside no other trial of
--- the last minute. Only a crash during its trial uses an event's attempt.
-CREATE FUNCTION "postbox".queue_lease_due(policy "postbox".queue_consumer, worker uuid, concurrency integer, held text,
-  max integer, batch integer, due_from timestamptz) RETURNS text[] LANGUAGE plpgsql AS $body$
-#variable_conflict use_variable
-DECLARE
-  due       refcursor;
-  this      record;
-  event     record;
-  events    text[] := '{}';
-  bytes     bigint := 0;
-  leased    uuid[] := '{}';
-  is_unused boolean := false;                                     -- `this` did not fit into the previous lease
-  is_last   boolean := false;
-  has_trial boolean;
-  busy      integer;
-BEGIN
-  OPEN due FOR                                                    -- a FOR loop would read ahead, and lock more lanes
-    SELECT l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-
-  FOR taken IN 0..max - 1 LOOP
-    DECLARE
-      lease    uuid := gen_random_uuid();
-      room     integer := batch;
-      runs     integer := 0;
-      is_trial boolean := false;
-      lanes    uuid[];
-      firsts   bigint[];
-      lasts    bigint[];
-    BEGIN
-      <<filling>>
-      WHILE room > 0 LOOP
-        IF NOT is_unused THEN
-          FETCH due INTO this;
-          is_last := NOT FOUND;
-          EXIT WHEN is_last;
-        END IF;
-        is_unused := false;
-
-        FOR event IN
-          SELECT e.*
-          FROM "postbox".queue e
-          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
-            AND e.state IN ('new', 'suspect', 'dead')
-          ORDER BY e.id
-          LIMIT room
-        LOOP
-          EXIT WHEN event.state = 'dead';
-
-          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
-          IF is_last OR runs > 0 AND event.state = 'suspect' THEN
-            is_unused := this.lane IS DISTINCT FROM lanes[runs];
-            EXIT filling;
-          END IF;
-
-          IF event.last_outcome = 'abandoned' THEN
-            IF busy IS NULL THEN
-              SELECT count(*), bool_or((
-                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
-                FROM "postbox".queue_lease s
-                WHERE s.id = h.id::uuid AND s.state = 'open'))
-              INTO busy, has_trial
-              FROM json_object_keys(held::json) h (id);
-            END IF;
-            CONTINUE filling WHEN has_trial;
-
-            is_last := busy + taken >= concurrency;               -- nothing is taken ahead until a slot is free
-            EXIT filling WHEN is_last;
-            is_trial := true;
-            has_trial := true;
-          END IF;
-
-          IF this.lane IS DISTINCT FROM lanes[runs] THEN
-            runs := runs + 1;
-            lanes[runs] := this.lane;
-            firsts[runs] := event.id;
-            leased := array_append(leased, this.lane);
-          END IF;
-          lasts[runs] := event.id;
-          bytes := bytes + coalesce(octet_length(event.payload), 0);
-
-          events := array_append(events, json_build_object(
-            'lease', lease, 'event_id', event.event_id, 'event_type', event.event_type, 'aggregate_type', event.aggregate_type,
-            'aggregate_id', event.aggregate_id, 'aggregate_seq', event.aggregate_seq::text,
-            'schema_version', event.schema_version, 'content_type', event.content_type, 'headers', event.headers::text,
-            'payload', encode(event.payload, 'hex'), 'topic', event.topic, 'attempts', event.attempts,
-            'received_at', event.received_at, 'refuses_commit', policy.refuses_commit)::text);
-
-          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-          EXIT WHEN room = 0;
-        END LOOP;
-
-        IF this.lane IS DISTINCT FROM lanes[runs] THEN            -- its first event arrived dead
-          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
-        END IF;
-      END LOOP;
-
-      IF runs > 0 THEN
-        INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, expires_at)
-        VALUES (lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial,
-          clock_timestamp() + policy.lease_ms * interval '1 ms');
-      END IF;
-    END;
-    EXIT WHEN is_last;
-  END LOOP;
-  CLOSE due;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.consumer = policy.consumer AND l.lane = ANY (leased);
-
-  RETURN events;
-END $body$;
-
--- The work of dispatch(). While any transaction stays open, the indexes keep the entries of all events since its start. Only a
--- heartbeat reads through those. The calls between two heartbeats begin their scans where the last heartbeat found work.
-CREATE FUNCTION "postbox".queue_dispatch(consumer text, worker uuid, name text, concurrency integer, held text, max integer,
-  batch integer) RETURNS text LANGUAGE plpgsql
-SET enable_seqscan = off SET enable_bitmapscan = off SET enable_sort = off SET jit = off
-SET plan_cache_mode = force_generic_plan SET lock_timeout = '5s' AS $body$
-#variable_conflict use_variable
-DECLARE
-  policy   "postbox".queue_consumer;
-  seen_at  timestamptz;
-  due_from timestamptz;
-  events   text[] := '{}';
-BEGIN
-  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c.* INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer) USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  SELECT w.seen_at, w.due_from INTO seen_at, due_from
-  FROM "postbox".queue_worker w
-  WHERE w.consumer = consumer AND w.id = worker;
-
-  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
-    PERFORM "postbox".queue_close(consumer, ARRAY(
-      SELECT s.ctid
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
-      ORDER BY s.ended_at
-      FOR UPDATE SKIP LOCKED));
-  ELSE
-    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
-    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
-  END IF;
-
-  IF max > 0 AND NOT policy.is_paused THEN
-    events := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
-  END IF;
-
-  IF random() * 500 < cardinality(events) + 1 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-  RETURN '[' || array_to_string(events, ',') || ']';
-END $body$;
-
--- Takes up to `max` leases of up to `batch` events each, and is the worker's heartbeat. `worker` is a random UUID. `held` is a
--- JSON object with each lease that the worker has not finished or ended: the value is the milliseconds that its handler has run,
--- or null while it waits. The worker's other leases return to the queue within a second, and at once if `max` is 0.
-CREATE PROCEDURE "postbox".dispatch(consumer text, worker text, name text, concurrency integer, held text, max integer,
-  batch integer, INOUT events text DEFAULT NULL) LANGUAGE plpgsql AS $body$
-BEGIN
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  -- A handler's commit flushes this one too. If a server crash loses this transaction, the next call repeats its work.
-  SET LOCAL synchronous_commit = off;
-  events := "postbox".queue_dispatch(consumer, worker::uuid, name, concurrency, held, max, batch);
-  COMMIT;
-END $body$;
-
--- Call this last. It returns the leases that are not in `held`, and removes the worker from the list of live ones.
-CREATE PROCEDURE "postbox".leave_queue(consumer text, worker text, held text) LANGUAGE plpgsql AS $body$
+CREATE PROCEDURE "postbox".leave_queue(consumer text, worker text, held text)
+LANGUAGE plpgsql
+AS $body$
 #variable_conflict use_variable
 BEGIN
   COMMIT;
   SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
   SET LOCAL lock_timeout = '5s';
+
   PERFORM "postbox".queue_sweep(consumer, worker::uuid, held::jsonb);
 
   DELETE FROM "postbox".queue_worker w
@@ -1928,157 +1010,16 @@ BEGIN
   COMMIT;
 END $body$;
 
-CREATE FUNCTION "postbox".queue_refuse_commit() RETURNS void LANGUAGE plpgsql AS $body$
+CREATE FUNCTION "postbox".queue_refuse_commit()
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
 BEGIN
-  RAISE EXCEPTION 'a handler must not commit its transaction' USING ERRCODE = 'PB013',
+  RAISE EXCEPTION 'a handler must not commit its transaction'
+    USING ERRCODE = 'PB013',
     HINT = 'The worker commits after the handler has returned. Use a savepoint for a nested transaction.';
 END $body$;
 
--- Call this first in the handler's transaction. Its row lock keeps the lease for as long as that transaction is open.
-CREATE FUNCTION "postbox".begin_lease(lease text) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off AS $body$
-DECLARE
-  address tid;
-  refuses boolean;
-  setting text;
-BEGIN
-  UPDATE "postbox".queue_lease s
-  SET state = 'started', started_by = pg_current_xact_id()
-  WHERE s.id = lease::uuid AND s.state = 'open'
-  RETURNING s.ctid, s.refuses_commit INTO address, refuses;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'lease % has ended', lease USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
-  END IF;
-
-  -- SERIALIZABLE handlers would abort each other if finish_lease() read an index that this function writes.
-  setting := set_config('postbox.lease_row', address::text, true);
-  -- A handler may change to a role that cannot call finish_lease(). The worker then changes back to this one.
-  setting := set_config('postbox.role', current_setting('role'), true);
-
-  -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
-  IF refuses THEN
-    EXECUTE $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT "postbox".queue_refuse_commit()$guard$;
-  END IF;
-  RETURN true;
-END $body$;
-
--- Call this after the handler has returned, and then commit. False: the handler has committed by itself, so its writes were not
--- atomic. It raises an error if the handler's transaction was rolled back.
-CREATE FUNCTION "postbox".finish_lease(lease text) RETURNS boolean LANGUAGE plpgsql SET enable_seqscan = off AS $body$
-DECLARE
-  address   tid := nullif(current_setting('postbox.lease_row', true), '');
-  guard     refcursor := 'postbox_handler';
-  is_intact boolean;
-  refuses   boolean;
-BEGIN
-  IF address IS NULL THEN
-    SELECT s.ctid INTO address
-    FROM "postbox".queue_lease s
-    WHERE s.id = lease::uuid AND s.state = 'started'
-    FOR UPDATE;
-  END IF;
-
-  UPDATE "postbox".queue_lease s
-  SET state = 'done', ended_at = clock_timestamp()
-  WHERE s.ctid = address AND s.id = lease::uuid
-  RETURNING s.started_by = pg_current_xact_id(), s.refuses_commit INTO is_intact, refuses;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'the transaction ended before the handler returned' USING ERRCODE = 'PB014',
-      HINT = 'A handler must not commit or roll back. To undo its writes, let it fail.';
-  END IF;
-
-  IF refuses AND is_intact THEN
-    CLOSE guard;
-  END IF;
-  RETURN is_intact;
-END $body$;
-
--- Locks a lease that has no outcome yet. A transaction that still holds it has lost its client, so its session is terminated.
-CREATE FUNCTION "postbox".queue_seize(lease uuid) RETURNS tid LANGUAGE plpgsql
-SET enable_seqscan = off SET lock_timeout = '1s' AS $body$
-DECLARE
-  address tid;
-BEGIN
-  FOR try IN 1..3 LOOP
-    BEGIN
-      SELECT s.ctid INTO address
-      FROM "postbox".queue_lease s
-      WHERE s.id = lease AND s.state = 'open' OR s.id = lease AND s.state = 'started'
-      FOR UPDATE;
-      RETURN address;
-    EXCEPTION WHEN lock_not_available THEN
-      PERFORM pg_terminate_backend(a.pid)
-      FROM pg_catalog.pg_stat_activity a
-      WHERE a.backend_xid = (
-        SELECT s.xmax
-        FROM "postbox".queue_lease s
-        WHERE s.id = lease AND s.state = 'open' OR s.id = lease AND s.state = 'started');
-    END;
-  END LOOP;
-  RAISE EXCEPTION 'another transaction still holds lease %', lease USING ERRCODE = 'lock_not_available';
-END $body$;
-
--- Call this after the rollback, or after closing the handler's connection. It does nothing if the lease has an outcome already.
---   failed     uses an attempt
---   deferred   uses none; the events are due again after `seconds`
---   dead       makes the event dead at once
---   unhandled  the worker has no handler; it counts as `failed` unless the consumer lists its event types
---   ended      the handler ended the transaction, so the events are dead; any outcome becomes this after a handler's commit
-CREATE PROCEDURE "postbox".end_lease(lease text, outcome text, reason text, seconds double precision) LANGUAGE plpgsql AS $body$
-DECLARE
-  address tid;
-BEGIN
-  IF (outcome IN ('failed', 'deferred', 'dead', 'unhandled', 'ended') AND seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'the outcome % is unknown, or seconds is not 0 to 2592000 (30 days)', outcome USING ERRCODE = 'PB012';
-  END IF;
-
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  SET LOCAL enable_seqscan = off;
-  address := "postbox".queue_seize(lease::uuid);
-
-  UPDATE "postbox".queue_lease s
-  SET state = CASE WHEN s.state = 'started' THEN 'ended' ELSE outcome END,
-    error = left(coalesce(reason, 'the handler gave no reason'), 4000),
-    ended_at = clock_timestamp(),
-    retry_at = clock_timestamp() + seconds * interval '1 s'
-  WHERE s.ctid = address;
-  COMMIT;
-END $body$;
-
--- For a handler that is still running: has its transaction been rolled back, or has its lease ended?
-CREATE PROCEDURE "postbox".check_lease(lease text, INOUT is_lost boolean DEFAULT NULL) LANGUAGE plpgsql AS $body$
-BEGIN
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  SET LOCAL enable_seqscan = off;
-
-  PERFORM
-  FROM "postbox".queue_lease s
-  WHERE s.id = lease::uuid AND s.state = 'open'
-  FOR UPDATE SKIP LOCKED;
-
-  is_lost := FOUND OR NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_lease s
-    WHERE s.id = lease::uuid AND s.state = 'open' OR s.id = lease::uuid AND s.state = 'started');
-  COMMIT;
-END $body$;
-
--- Whether a worker that holds no lease has nothing left to do. The margin covers an event that a conflict has deferred.
-CREATE FUNCTION "postbox".is_drained(consumer text) RETURNS boolean LANGUAGE sql STABLE AS $body$
-  SELECT c.is_paused
-    OR NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = c.consumer AND l.due_at <= now() + interval '100 ms')
-    AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = c.consumer
-        AND (s.state NOT IN ('open', 'started') OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = $1
-$body$;
 
 -- Running workers reach the new objects through take(), so each role gets the privileges that it has on the old ones.
 DO $body$
@@ -2086,7 +1027,6 @@ DECLARE
   leases  regclass := pg_typeof(NULL::"postbox".queue_lease)::text;
   home    regnamespace := (SELECT c.relnamespace FROM pg_catalog.pg_class c WHERE c.oid = leases);
   granted record;
-  routine regprocedure;
 BEGIN
   FOR granted IN
     SELECT a.privilege_type, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
@@ -2094,18 +1034,6 @@ BEGIN
     WHERE c.oid = leases
   LOOP
     EXECUTE format('GRANT %1$s ON %2$s.queue_worker, %2$s.queue_counter TO %3$s', granted.privilege_type, home, granted.role);
-    CONTINUE WHEN granted.privilege_type <> 'UPDATE';
-
-    FOR routine IN
-      SELECT p.oid
-      FROM pg_catalog.pg_proc p
-      WHERE p.pronamespace = home
-        AND p.proname IN ('queue_count', 'queue_record', 'queue_close', 'queue_sweep', 'queue_heartbeat', 'queue_lease_due',
-          'queue_dispatch', 'queue_refuse_commit', 'queue_seize', 'dispatch', 'leave_queue', 'begin_lease', 'finish_lease',
-          'end_lease', 'check_lease', 'is_drained')
-    LOOP
-      EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', routine, granted.role);
-    END LOOP;
   END LOOP;
 END $body$;
 $step$;
@@ -2193,41 +1121,17 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
+-- checksum: 1f917ac43fa439c5
 -- Consumers that need no configuration file. A stream without a sink delivers each event to every subscribed consumer.
 
 -- Null for a consumer that has never subscribed.
 ALTER TABLE "postbox".queue_consumer
   ADD COLUMN is_subscribed boolean;
 
--- Registers a new consumer with the default policy. An existing consumer keeps its policy.
-CREATE FUNCTION "postbox".subscribe(consumer text) RETURNS void LANGUAGE plpgsql AS $body$
-#variable_conflict use_column
-BEGIN
-  -- `main` is the name of the stream, and commands take either kind of name.
-  IF subscribe.consumer IS NULL
-    OR subscribe.consumer ~ '^$|^\s|\s$|[[:cntrl:]]'
-    OR subscribe.consumer = 'main'
-    OR octet_length(subscribe.consumer) > 100
-  THEN
-    RAISE EXCEPTION 'consumer is %, but must be a name of 1 to 100 bytes other than main',
-      quote_nullable(left(subscribe.consumer, 200))
-      USING ERRCODE = 'PB012', HINT = 'Use the name that the worker uses, without spaces around it.';
-  END IF;
-
-  INSERT INTO "postbox".queue_receiver (consumer)
-  VALUES (subscribe.consumer)
-  ON CONFLICT DO NOTHING;
-
-  INSERT INTO "postbox".queue_consumer AS c
-    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed)
-  VALUES (subscribe.consumer, 10, 1000, 300000, 5000, true, 'whole', true)
-  ON CONFLICT (consumer) DO UPDATE
-  SET is_subscribed = true
-  WHERE c.is_subscribed IS NOT TRUE;
-END $body$;
-
--- The consumer keeps the events that it has already received.
-CREATE FUNCTION "postbox".unsubscribe(consumer text) RETURNS void LANGUAGE plpgsql AS $body$
+CREATE FUNCTION "postbox".unsubscribe(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
 BEGIN
   UPDATE "postbox".queue_consumer c
   SET is_subscribed = CASE WHEN c.is_subscribed IS NOT NULL THEN false END
@@ -2238,6 +1142,7 @@ BEGIN
       USING ERRCODE = 'PB011', HINT = '`postbox status` lists the consumers.';
   END IF;
 END $body$;
+
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 4, '1f917ac43fa439c5', 1);
@@ -2266,7 +1171,8 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- The database lists its consumers with their declarations, and tells an ignored event from an applied one.
+-- checksum: c1509da80fcc3110
+-- The consumers' declarations, and the events that they have ignored.
 
 -- The existing consumers get the revision 0, and new ones 1.
 ALTER TABLE "postbox".queue_consumer
@@ -2277,7 +1183,7 @@ ALTER TABLE "postbox".queue_consumer
   ALTER COLUMN revision SET DEFAULT 1;
 
 -- What each process has declared about a consumer. The consumer gets whatever any declaration asks for, so an old
--- replica takes nothing away from a new one. A relay or a receiver lets a declaration lapse once others have replaced it.
+-- replica takes nothing away from a new one.
 CREATE TABLE "postbox".queue_declaration (
   consumer      text COLLATE "C" NOT NULL,
   declarer      uuid   NOT NULL,                 -- random for each process; a worker uses its id
@@ -2305,135 +1211,6 @@ CREATE INDEX queue_ignored_type ON "postbox".queue_ignored (consumer, event_type
 
 CREATE INDEX queue_ignored_age ON "postbox".queue_ignored (ignored_at);
 
--- Raises an error unless this is a valid option of declare_consumer().
-CREATE FUNCTION "postbox".queue_check_option(key text, value jsonb)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  -- The ranges are those of the configuration file.
-  lowest   bigint := CASE key WHEN 'lease_ms' THEN 100 ELSE 1 END;
-  highest  bigint := CASE key
-    WHEN 'attempts_max' THEN 1000000
-    WHEN 'backoff_ms' THEN 86400000
-    WHEN 'backoff_max_ms' THEN 2592000000
-    WHEN 'lease_ms' THEN 3600000
-  END;
-  expected text;
-  is_valid boolean := false;
-BEGIN
-  IF highest IS NOT NULL THEN
-    expected := format('a whole number from %s to %s', lowest, highest);
-    is_valid := substring(value::text FROM '^[0-9]{1,10}$')::bigint BETWEEN lowest AND highest;
-  ELSIF key = 'dead_blocks' THEN
-    expected := 'true or false';
-    is_valid := jsonb_typeof(value) = 'boolean';
-  ELSIF key = 'worker' THEN
-    expected := 'a UUID';
-    is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
-  ELSIF key IN ('event_types', 'topics') THEN
-    expected := 'null, or an array of 1 to 1000 full names of up to 255 characters';
-    is_valid := jsonb_typeof(value) = 'null';
-
-    -- A pattern would match no event type, and so drop the events that it was meant for.
-    IF jsonb_typeof(value) = 'array' THEN
-      SELECT count(*) <= 1000 AND bool_and(
-        jsonb_typeof(item) = 'string'
-        AND length(name) BETWEEN 1 AND 255
-        AND name !~ '^[[:space:]]|[[:space:]]$'
-        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$'))
-      INTO is_valid
-      FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
-    END IF;
-  ELSE
-    RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
-      USING ERRCODE = 'PB012',
-      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms or dead_blocks.';
-  END IF;
-
-  IF is_valid IS NOT TRUE THEN
-    RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
-      USING ERRCODE = 'PB012';
-  END IF;
-END $body$;
-
--- Declares a consumer, and subscribes it unless a configuration file says where its events come from. `options` is a
--- JSON object, and a key that is absent leaves the stored setting alone:
---
---   event_types, topics   an array of names, or null for all
---   attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks   as in queue_consumer
---   worker                the caller's id in dispatch(); the declaration then lasts while that worker does
---
--- This only adds types and topics. See queue_declaration for how they lapse.
-CREATE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb;
-  worker   uuid;
-  new_name text;
-  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-BEGIN
-  BEGIN
-    given := CASE WHEN octet_length(options) <= 262144 THEN options END;
-  EXCEPTION WHEN data_exception THEN
-    given := NULL;
-  END;
-  IF jsonb_typeof(given) IS DISTINCT FROM 'object' THEN
-    RAISE EXCEPTION 'the options must be a JSON object of up to 256 KiB'
-      USING ERRCODE = 'PB012', HINT = 'For example: {"event_types": ["order.paid"], "attempts_max": 5}';
-  END IF;
-
-  PERFORM "postbox".queue_check_option(o.key, o.value)
-  FROM jsonb_each(given) o;
-  worker := given ->> 'worker';
-
-  SELECT c.renamed_to INTO new_name
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- An old replica must still start. It gets no events.
-  IF new_name IS NOT NULL THEN
-    RAISE WARNING 'consumer % was renamed to %', consumer, new_name;
-    RETURN;
-  END IF;
-
-  IF NOT FOUND OR NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.kind = 'file'
-  ) THEN
-    PERFORM "postbox".subscribe(consumer);
-  END IF;
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1,
-    attempts_max = coalesce((given -> 'attempts_max')::integer, c.attempts_max),
-    backoff_ms = coalesce((given -> 'backoff_ms')::bigint, c.backoff_ms),
-    backoff_max_ms = coalesce((given -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
-    lease_ms = coalesce((given -> 'lease_ms')::bigint, c.lease_ms),
-    dead_blocks = coalesce((given -> 'dead_blocks')::boolean, c.dead_blocks),
-    event_types = (
-      SELECT jsonb_agg(DISTINCT name)
-      FROM jsonb_array_elements_text(
-        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
-  WHERE c.consumer = consumer;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
-    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
-  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
-  SET options = excluded.options,
-    declared_us = excluded.declared_us,
-    live_until_us = excluded.live_until_us,
-    replaced_us = NULL,
-    lapsed_us = NULL;
-END $body$;
-
 CREATE FUNCTION "postbox".queue_reconsider(consumer text, event_ids uuid[])
 RETURNS uuid[]
 LANGUAGE sql
@@ -2458,237 +1235,6 @@ AS $body$
   FROM gone
 $body$;
 
-CREATE OR REPLACE FUNCTION "postbox".queue_enqueue(
-  consumer        text,
-  term            text,
-  messages        integer,
-  event_ids       uuid[],
-  lanes           uuid[],
-  states          text[],
-  errors          text[],
-  topics          text[],
-  event_types     text[],
-  aggregate_types text[],
-  aggregate_ids   text[],
-  aggregate_seqs  bigint[],
-  schema_versions integer[],
-  content_types   text[],
-  headers         json[],
-  payloads        bytea[]
-)
-RETURNS integer
-LANGUAGE plpgsql
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  last_id bigint;
-  fresh   uuid[];
-  this    uuid;
-BEGIN
-  -- The commit must be durable, because the broker forgets these messages after it.
-  IF current_setting('synchronous_commit') = 'off' THEN
-    PERFORM set_config('synchronous_commit', 'on', true);
-  END IF;
-
-  SELECT r.last_id INTO last_id
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
-  FOR UPDATE;
-
-  -- A rename may have committed while this call waited for the lock.
-  IF NOT FOUND OR EXISTS (
-    SELECT
-    FROM "postbox".queue_consumer c
-    WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL
-  ) THEN
-    RETURN NULL;
-  END IF;
-
-  fresh := "postbox".accept_all(consumer, event_ids);
-
-  -- An event that was ignored is no duplicate if the consumer wants its type now.
-  IF cardinality(fresh) < cardinality(event_ids) THEN
-    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
-      SELECT m.event_id
-      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
-      JOIN "postbox".queue_consumer c ON c.consumer = consumer
-      WHERE m.state <> 'ignored' AND (c.event_types IS NULL OR c.event_types::jsonb @> to_jsonb(m.event_type))
-      EXCEPT
-      SELECT unnest(fresh)));
-  END IF;
-
-  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
-  IF 'ignored' = ANY (states) THEN
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, m.event_id, left(m.event_type, 255)
-    FROM unnest(event_ids, states, event_types, headers) m (event_id, state, event_type, header)
-    WHERE m.state = 'ignored'
-      AND m.event_id IN (SELECT unnest(fresh))
-      AND m.event_type <> 'postbox.heartbeat'
-      AND strpos(m.header::text, '"dead-attempts":') = 0
-    ON CONFLICT DO NOTHING;
-  END IF;
-
-  WITH stored AS (
-    INSERT INTO "postbox".queue AS e (
-      consumer, id, event_id, lane, state, is_raw,
-      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload)
-    SELECT
-      consumer, last_id + m.n, m.event_id, m.lane, replace(m.state, 'raw', 'skipped'), m.state = 'raw',
-      m.error, m.topic, m.event_type, m.aggregate_type, m.aggregate_id, m.aggregate_seq,
-      m.schema_version, m.content_type, m.header, m.payload
-    FROM (
-      SELECT
-        generate_series(1, cardinality(event_ids)) AS n,
-        unnest(event_ids) AS event_id,
-        unnest(lanes) AS lane,
-        unnest(states) AS state,
-        unnest(errors) AS error,
-        unnest(topics) AS topic,
-        unnest(event_types) AS event_type,
-        unnest(aggregate_types) AS aggregate_type,
-        unnest(aggregate_ids) AS aggregate_id,
-        unnest(aggregate_seqs) AS aggregate_seq,
-        unnest(schema_versions) AS schema_version,
-        unnest(content_types) AS content_type,
-        unnest(headers) AS header,
-        unnest(payloads) AS payload
-    ) m
-    WHERE m.state <> 'ignored'
-      AND (cardinality(fresh) = cardinality(event_ids) OR m.event_id IN (SELECT unnest(fresh)))
-    RETURNING e.lane, e.id, e.state)
-  -- The lanes are locked last, because workers skip or wait for them until the commit.
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-  SELECT consumer, s.lane, min(s.id)
-  FROM stored s
-  WHERE s.state IN ('new', 'dead')
-  GROUP BY s.lane
-  ORDER BY s.lane
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = l.head
-  WHERE false;
-
-  last_id := last_id + cardinality(event_ids);
-
-  -- An early event enters its lane at once if no lower number is missing.
-  IF 'early' = ANY (states) THEN
-    FOR this IN
-      SELECT DISTINCT m.lane
-      FROM unnest(lanes, states) m (lane, state)
-      WHERE m.state = 'early'
-      ORDER BY 1
-    LOOP
-      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
-    END LOOP;
-  END IF;
-
-  UPDATE "postbox".queue_receiver r
-  SET last_id = last_id,
-    received = r.received + cardinality(fresh),
-    duplicates = r.duplicates + messages - cardinality(fresh)
-  WHERE r.consumer = consumer;
-
-  PERFORM pg_notify('postbox_queue', consumer)
-  WHERE cardinality(fresh) > 0;
-
-  RETURN cardinality(fresh);
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_record(lease "postbox".queue_lease)
-RETURNS text
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  policy    "postbox".queue_consumer;
-  dead      text;                                -- the state that this consumer's dead events get
-  is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
-BEGIN
-  IF lease.state = 'released' THEN
-    RETURN NULL;
-  END IF;
-
-  SELECT c.* INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = lease.consumer;
-  dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
-
-  -- Only the first event of each lane gets the time, because the others wait behind it.
-  IF lease.state = 'deferred' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET retry_at = lease.retry_at,
-        error = coalesce(lease.error, 'the handler deferred the event'),
-        last_outcome = NULL
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  -- Any event of the lease may have left writes, so none of them runs again by itself.
-  IF lease.state = 'ended' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = dead,
-        attempts = e.attempts + 1,
-        last_outcome = NULL,
-        error = 'the handler ended its own transaction, so some of its writes may have stayed: '
-          || coalesce(lease.error, 'the worker stopped before the handler returned')
-          || '; hint: remove the commit or rollback, and check those writes before you retry the event'
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
-        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN 'failure';
-  END IF;
-
-  -- The culprit is unknown, so no attempt is used. Each event runs alone next time.
-  IF is_batch OR lease.state = 'abandoned' AND NOT lease.is_trial THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = 'suspect', last_outcome = CASE WHEN lease.state = 'abandoned' AND NOT is_batch THEN lease.state END
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
-        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field.
-  IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
-    WITH gone AS (
-      DELETE FROM "postbox".queue e
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1]
-        AND e.event_type <> '' AND NOT policy.event_types::jsonb @> to_jsonb(e.event_type)
-      RETURNING e.event_id, e.event_type)
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT lease.consumer, g.event_id, left(g.event_type, 255)
-    FROM gone g
-    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
-    SET ignored_at = now();
-    IF FOUND THEN
-      RETURN 'ignored';
-    END IF;
-
-    -- The consumer wants this event, so it waits for a worker that has a handler, and uses no attempt.
-    UPDATE "postbox".queue e
-    SET state = 'suspect', retry_at = now() + interval '5 s', error = lease.error, last_outcome = 'unhandled'
-    WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-    RETURN NULL;
-  END IF;
-
-  -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
-  UPDATE "postbox".queue e
-  SET attempts = e.attempts + 1,
-    error = coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed'),
-    retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
-    state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
-    last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
-  WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-  RETURN 'failure';
-END $body$;
 
 -- A role that can read or change the table `queue` can do the same with the new tables.
 DO $body$
@@ -2697,7 +1243,6 @@ DECLARE
   declarations regclass := pg_typeof(NULL::"postbox".queue_declaration)::text;
   ignored      regclass := pg_typeof(NULL::"postbox".queue_ignored)::text;
   granted      record;
-  routine      regprocedure;
 BEGIN
   FOR granted IN
     SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
@@ -2706,17 +1251,6 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
   LOOP
     EXECUTE format('GRANT %s ON %s, %s TO %s', granted.privileges, declarations, ignored, granted.role);
-
-    FOR routine IN
-      SELECT p.oid
-      FROM pg_catalog.pg_proc p
-      JOIN pg_catalog.pg_class c ON c.relnamespace = p.pronamespace
-      WHERE c.oid = queue
-        AND p.proname IN ('queue_reconsider', 'queue_check_option', 'declare_consumer')
-        AND p.proacl IS NOT NULL
-    LOOP
-      EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, granted.role);
-    END LOOP;
   END LOOP;
 END $body$;
 $step$;
@@ -2742,137 +1276,14 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- The database decides what a handler's failure means, and completes the leases of handlers without a transaction.
+-- checksum: dc222425cbf63370
+-- Counts an event's conflicts.
 
 ALTER TABLE "postbox".queue_consumer
   ALTER COLUMN refuses_commit SET DEFAULT false;
 
--- The view comes before its table, because its readers lock them in that order.
-CREATE OR REPLACE VIEW "postbox".queue_event AS
-WITH done_runs AS MATERIALIZED (
-  SELECT
-    array_agg(r.lane) AS lanes,
-    jsonb_object_agg(r.lane || s.consumer,
-      jsonb_build_object('first', r.first, 'last', r.last, 'ended_at', s.ended_at)) AS by_lane
-  FROM "postbox".queue_lease s, unnest(s.lanes, s.firsts, s.lasts) r (lane, first, last)
-  WHERE s.state = 'done')
-SELECT
-  e.consumer,
-  e.lane,
-  e.id,
-  e.event_id,
-  e.event_type,
-  e.aggregate_type,
-  e.aggregate_id,
-  e.aggregate_seq,
-  e.schema_version,
-  e.content_type,
-  e.headers,
-  e.payload,
-  e.topic,
-  e.received_at,
-  e.attempts,
-  e.retry_at,
-  e.error,
-  done.applied_at,
-  CASE
-    WHEN e.state IN ('dead', 'skipped') THEN 'dead'
-    WHEN e.state IN ('early', 'discarded') THEN e.state
-    WHEN e.state = 'reread' THEN 'pending'
-    WHEN done.applied_at IS NOT NULL THEN 'applied'
-    WHEN e.retry_at IS NOT NULL THEN 'retry'
-    WHEN (e.consumer, e.lane) IN (
-      SELECT unnest(array_agg(l.consumer)), unnest(array_agg(l.lane))
-      FROM "postbox".queue_lane l
-      WHERE l.due_at > (SELECT clock_timestamp())
-    ) THEN 'waiting'
-    ELSE 'pending'
-  END AS state
-FROM "postbox".queue e
--- An applied event stays in the table until queue_close() deletes it. Until then, only its lease shows the outcome.
-CROSS JOIN LATERAL (
-  SELECT CASE WHEN e.lane IN (SELECT unnest(d.lanes) FROM done_runs d) THEN (
-    SELECT (run ->> 'ended_at')::timestamptz
-    FROM jsonb_extract_path((SELECT d.by_lane FROM done_runs d), e.lane || e.consumer) run
-    WHERE e.id BETWEEN (run -> 'first')::bigint AND (run -> 'last')::bigint)
-  END
-) done (applied_at);
-
 ALTER TABLE "postbox".queue
   ADD COLUMN conflicts bigint NOT NULL DEFAULT 0;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_dispatch(
-  consumer    text,
-  worker      uuid,
-  name        text,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer
-)
-RETURNS text
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-SET lock_timeout = '5s'
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  policy   "postbox".queue_consumer;
-  seen_at  timestamptz;
-  due_from timestamptz;
-  events   text[] := '{}';
-BEGIN
-  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c.* INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  -- dispatch_leases() sets this for a strict worker.
-  IF current_setting('postbox.strict', true) = 'on' THEN
-    policy.refuses_commit := true;
-  END IF;
-
-  SELECT w.seen_at, w.due_from INTO seen_at, due_from
-  FROM "postbox".queue_worker w
-  WHERE w.consumer = consumer AND w.id = worker;
-
-  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
-  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
-    PERFORM "postbox".queue_close(consumer, ARRAY(
-      SELECT s.ctid
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
-      ORDER BY s.ended_at
-      FOR UPDATE SKIP LOCKED));
-  ELSE
-    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
-    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
-  END IF;
-
-  IF max > 0 AND NOT policy.is_paused THEN
-    events := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
-  END IF;
-
-  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
-  IF random() * 500 < cardinality(events) + 1 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  RETURN '[' || array_to_string(events, ',') || ']';
-END $body$;
 
 CREATE FUNCTION "postbox".queue_finish_at_commit(lease text)
 RETURNS void
@@ -2895,46 +1306,6 @@ BEGIN
     || quote_literal(lease) || ')';
 END $body$;
 
-CREATE OR REPLACE FUNCTION "postbox".finish_lease(lease text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  address   tid := nullif(current_setting('postbox.lease_row', true), '');
-  guard     refcursor := 'postbox_handler';
-  at_commit boolean := current_setting('postbox.finishes_at_commit', true) IS NOT DISTINCT FROM 'on';
-  is_intact boolean;
-  refuses   boolean;
-BEGIN
-  -- The setting lasts for one transaction, so it is missing if the handler has committed or rolled back.
-  IF address IS NULL THEN
-    SELECT s.ctid INTO address
-    FROM "postbox".queue_lease s
-    WHERE s.id = lease::uuid AND s.state = 'started'
-    FOR UPDATE;
-  ELSIF current_setting('transaction_read_only') = 'on' AND NOT at_commit THEN
-    PERFORM "postbox".queue_finish_at_commit(lease);
-    RETURN true;
-  END IF;
-
-  UPDATE "postbox".queue_lease s
-  SET state = 'done', ended_at = clock_timestamp()
-  WHERE s.ctid = address AND s.id = lease::uuid
-  RETURNING s.started_by = pg_current_xact_id(), s.refuses_commit INTO is_intact, refuses;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'the transaction ended before the handler returned'
-      USING ERRCODE = 'PB014',
-      HINT = 'A handler must not commit or roll back. To undo its writes, let it fail.';
-  END IF;
-
-  IF refuses AND is_intact AND NOT at_commit THEN
-    CLOSE guard;
-  END IF;
-  RETURN is_intact;
-END $body$;
-
--- Completes the leases of handlers without a transaction. A lease that has ended meanwhile stays as it is.
 CREATE FUNCTION "postbox".queue_finish(worker uuid, leases jsonb)
 RETURNS void
 LANGUAGE plpgsql
@@ -2953,91 +1324,6 @@ BEGIN
   WHERE s.id = ANY (ids) AND s.state = 'open' AND s.worker = worker;
 END $body$;
 
--- Takes the arguments of dispatch(), and `report`, a JSON object whose keys are all optional:
---
---   done                 the leases whose handlers have succeeded without a transaction
---   with_transaction     running leases, which are lost if their transaction is gone
---   without_transaction  running leases, which are lost if they have ended
---   until_empty          true to ask for `is_drained`
---   strict               true to refuse a handler's own commit, whatever the consumer's policy is
---
--- `events` is as in dispatch(). `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the
--- worker's leases are safe without another call.
-CREATE PROCEDURE "postbox".dispatch_leases(
-  consumer     text,
-  worker       text,
-  name         text,
-  concurrency  integer,
-  held         text,
-  max          integer,
-  batch        integer,
-  report       text,
-  INOUT events text DEFAULT NULL,
-  INOUT status text DEFAULT NULL
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb := report;
-  lease    text;
-  is_lost  boolean;
-  lost     text[] := '{}';
-  drained  boolean;
-  lease_ms bigint;
-BEGIN
-  IF given #> '{with_transaction,0}' IS NOT NULL THEN
-    FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
-      CALL "postbox".check_lease(lease, is_lost);
-      lost := CASE WHEN is_lost THEN lost || lease ELSE lost END;
-    END LOOP;
-  END IF;
-
-  -- The call's own transaction usually serves.
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  END IF;
-
-  -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
-  IF given #> '{done,0}' IS NOT NULL THEN
-    PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
-  ELSE
-    SET LOCAL synchronous_commit = off;
-  END IF;
-
-  IF given -> 'strict' = 'true' THEN
-    SET LOCAL postbox.strict = 'on';
-  END IF;
-
-  events := "postbox".queue_dispatch(consumer, worker::uuid, name, concurrency, held, max, batch);
-
-  IF given #> '{without_transaction,0}' IS NOT NULL THEN
-    SET LOCAL enable_seqscan = off;
-
-    lost := lost || ARRAY(
-      SELECT running.id
-      FROM jsonb_array_elements_text(given -> 'without_transaction') running (id)
-      WHERE consumer IS DISTINCT FROM (
-        SELECT s.consumer
-        FROM "postbox".queue_lease s
-        WHERE s.id = running.id::uuid AND s.state = 'open'));
-  END IF;
-
-  IF given -> 'until_empty' = 'true' THEN
-    drained := events = '[]' AND held::jsonb = '{}' AND "postbox".is_drained(consumer);
-  END IF;
-
-  SELECT c.lease_ms INTO lease_ms
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- The stored heartbeat can be 900 ms older than this call.
-  status := json_build_object('lost', lost, 'is_drained', drained IS TRUE, 'lease_ms', greatest(lease_ms, 3000) - 900);
-  COMMIT;
-END $body$;
-
--- Counts a conflict against the first event of an open lease, and returns that event's total.
 CREATE FUNCTION "postbox".queue_count_conflict(lease uuid)
 RETURNS bigint
 LANGUAGE plpgsql
@@ -3060,163 +1346,6 @@ BEGIN
   RETURN coalesce(total, 1);
 END $body$;
 
--- Names the server's timeout that may have ended a lease's transaction. Most drivers report only a closed connection.
-CREATE FUNCTION "postbox".queue_timeout_hint(lease uuid, code text)
-RETURNS text
-LANGUAGE sql
-SET enable_seqscan = off
-AS $body$
-  SELECT format(
-    'the handler ran for longer than the server''s %s; hint: make slow calls in a handler without a transaction, or '
-      || 'raise that setting',
-    t.setting)
-  FROM (VALUES ('idle_in_transaction_session_timeout', '25P03'), ('transaction_timeout', '25P04')) t (setting, code)
-  WHERE t.code = $2 OR nullif(current_setting(t.setting, true), '0')::interval <= (
-    SELECT clock_timestamp() - s.taken_at
-    FROM "postbox".queue_lease s
-    WHERE s.id = $1 AND s.state = 'open')
-  LIMIT 1
-$body$;
-
--- Whether queue_record() will make the lease's events dead if the lease now ends with `outcome`. False if it has ended.
-CREATE FUNCTION "postbox".queue_predict_death(lease uuid, outcome text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  address tid;
-  is_dead boolean;
-BEGIN
-  -- This waits for a commit that is still in flight, and may apply the events.
-  address := "postbox".queue_seize(lease);
-
-  SELECT CASE
-    WHEN outcome = 'ended' OR s.state = 'started' THEN true
-    WHEN outcome = 'deferred' THEN false
-    WHEN cardinality(s.lanes) > 1 OR s.firsts[1] < s.lasts[1] THEN false
-    WHEN outcome = 'unhandled' AND c.event_types IS NOT NULL THEN false
-    WHEN outcome = 'dead' THEN true
-    ELSE c.attempts_max <= (
-      SELECT e.attempts + 1
-      FROM "postbox".queue e
-      WHERE e.consumer = s.consumer AND e.lane = s.lanes[1] AND e.id = s.firsts[1])
-  END INTO is_dead
-  FROM "postbox".queue_lease s
-  JOIN "postbox".queue_consumer c ON c.consumer = s.consumer
-  WHERE s.ctid = address;
-
-  RETURN is_dead IS TRUE;
-END $body$;
-
--- Like end_lease(), but chooses the outcome. `code` is the error's SQLSTATE, or empty. Only MySQL uses `number`. The kinds:
---
---   not_begun  the handler never began
---   ended      the handler ended its transaction
---   stale      an ORM's optimistic lock failed
---   later      the handler asked to run again after `seconds`
---   permanent  the handler raised the permanent error
---   unhandled  the worker has no handler
---   error      any other failure of a handler with a transaction
---   external   any other failure of a handler without one
---
--- `is_dead` says whether the failure makes the events dead. The worker logs the error if it does, if there is a `note`,
--- or if `outcome` is not `deferred`.
-CREATE PROCEDURE "postbox".fail_lease(
-  lease         text,
-  kind          text,
-  code          text,
-  number        integer,
-  reason        text,
-  seconds       double precision,
-  INOUT outcome text DEFAULT NULL,
-  INOUT note    text DEFAULT NULL,
-  INOUT is_dead boolean DEFAULT NULL
-)
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  delay     double precision := 0.02;
-  conflicts bigint;
-BEGIN
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-
-  -- The commit of end_lease() flushes this transaction too.
-  SET LOCAL synchronous_commit = off;
-
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
-    RAISE EXCEPTION 'the kind % is unknown', quote_nullable(kind)
-      USING ERRCODE = 'PB012';
-
-  ELSIF kind = 'not_begun' THEN
-    outcome := 'deferred';
-
-  ELSIF kind = 'external' THEN
-    -- Nothing was rolled back, so no retry is free.
-    outcome := 'failed';
-
-  ELSIF kind = 'ended' OR code = 'PB014' THEN
-    outcome := 'ended';
-
-  ELSIF code IN ('40001', '40P01') THEN
-    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
-    outcome := 'deferred';
-    conflicts := "postbox".queue_count_conflict(lease::uuid);
-    delay := CASE WHEN conflicts < 50 THEN delay ELSE 0.1 END;
-    note := CASE WHEN conflicts % 50 = 0 THEN format('the event has had %s conflicts', conflicts) END;
-
-  ELSIF kind = 'stale' THEN
-    -- The handler may expect a version that never returns, so each attempt has only five free retries.
-    conflicts := "postbox".queue_count_conflict(lease::uuid);
-    outcome := CASE WHEN conflicts % 6 = 0 THEN 'failed' ELSE 'deferred' END;
-
-  ELSIF kind = 'later' THEN
-    outcome := 'deferred';
-    delay := least(greatest(seconds, 0), 2592000);
-
-  ELSIF kind = 'permanent' THEN
-    outcome := 'dead';
-
-  ELSIF kind = 'unhandled' THEN
-    outcome := 'unhandled';
-
-  ELSE
-    outcome := 'failed';
-    note := "postbox".queue_timeout_hint(lease::uuid, code);
-  END IF;
-
-  -- A sweep locks a lease before its events, so release the event that queue_count_conflict() has locked.
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  SET LOCAL synchronous_commit = off;
-
-  -- After end_lease(), any worker's sweep may delete the lease.
-  is_dead := "postbox".queue_predict_death(lease::uuid, outcome);
-
-  reason := coalesce(left(reason, 3700) || '; ' || note, reason, note);
-  CALL "postbox".end_lease(lease, outcome, reason, delay);
-END $body$;
-
--- If the database restricts new routines, a role that can change the table `queue` can still call these.
-DO $body$
-DECLARE
-  granted record;
-BEGIN
-  FOR granted IN
-    SELECT p.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
-    FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_proc p ON p.pronamespace = c.relnamespace
-    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
-    WHERE c.oid = pg_typeof(NULL::"postbox".queue)::text::regclass
-      AND a.privilege_type = 'DELETE'
-      AND p.proacl IS NOT NULL
-      AND p.proname IN ('dispatch_leases', 'fail_lease', 'queue_finish', 'queue_finish_at_commit',
-        'queue_count_conflict', 'queue_timeout_hint', 'queue_predict_death')
-  LOOP
-    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
-  END LOOP;
-END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 6, 'dc222425cbf63370', 1);
@@ -3240,6 +1369,7 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
+-- checksum: a29bd1860a1c671a
 -- The inbox tells two events with one id apart, and keeps the id of an event that is applied late. It needs version 3
 -- of the inbox.
 
@@ -3260,8 +1390,6 @@ ON CONFLICT DO NOTHING;
 ALTER TABLE "postbox".queue
   ADD COLUMN digest bigint;
 
--- Like accept_all(), and stores the events' digests. Raises PB015 if the inbox has another digest for one of the ids.
--- The receiver then compares the two, and repeats the batch with a new id for each event that is no duplicate.
 CREATE FUNCTION "postbox".queue_accept(consumer text, event_ids uuid[], digests bigint[])
 RETURNS uuid[]
 LANGUAGE plpgsql
@@ -3305,7 +1433,6 @@ EXCEPTION WHEN unique_violation THEN
   RETURN fresh;
 END $body$;
 
--- An event can wait for longer than the inbox keeps its id, so the retention starts again when it leaves the queue.
 CREATE FUNCTION "postbox".queue_renew()
 RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER
@@ -3326,13 +1453,12 @@ BEGIN
   RETURN NULL;
 END $body$;
 
+
 CREATE TRIGGER queue_renew AFTER DELETE ON "postbox".queue
 FOR EACH ROW
 WHEN (OLD.state = 'suspect' OR OLD.state = 'new' AND OLD.received_at < now() - interval '1 hour')
 EXECUTE FUNCTION "postbox".queue_renew();
 
--- For a handler that records its own event, with accept() or an INSERT. It would find the receiver's row, and skip the
--- event. Its first insert therefore replaces that row. To any other transaction, the event stays a duplicate.
 CREATE FUNCTION "postbox".queue_readmit()
 RETURNS trigger
 LANGUAGE plpgsql SECURITY DEFINER
@@ -3370,218 +1496,13 @@ BEGIN
   RETURN NEW;
 END $body$;
 
+
 -- begin_lease() and complete() set this for the handler's transaction.
 CREATE TRIGGER queue_readmit BEFORE INSERT ON "postbox".inbox
 FOR EACH ROW
 WHEN (current_setting('postbox.lease_row', true) <> '')
 EXECUTE FUNCTION "postbox".queue_readmit();
 
-CREATE FUNCTION "postbox".queue_store(
-  consumer        text,
-  term            text,
-  messages        integer,
-  event_ids       uuid[],
-  lanes           uuid[],
-  states          text[],
-  errors          text[],
-  topics          text[],
-  event_types     text[],
-  aggregate_types text[],
-  aggregate_ids   text[],
-  aggregate_seqs  bigint[],
-  schema_versions integer[],
-  content_types   text[],
-  headers         json[],
-  payloads        bytea[],
-  digests         bigint[]
-)
-RETURNS integer
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  total     integer := cardinality(event_ids);
-  receiver  tid;
-  last_id   bigint;
-  fresh     uuid[];
-  is_repeat boolean[];                           -- for each event; null if all are fresh
-  this      uuid;
-BEGIN
-  -- The commit must be durable, because the broker forgets these messages after it.
-  IF current_setting('synchronous_commit') = 'off' THEN
-    PERFORM set_config('synchronous_commit', 'on', true);
-  END IF;
-
-  SELECT r.ctid, r.last_id INTO receiver, last_id
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
-  FOR UPDATE;
-  IF NOT FOUND THEN
-    RETURN NULL;
-  END IF;
-
-  -- A rename may have committed while this call waited for the lock.
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL;
-  IF FOUND THEN
-    RETURN NULL;
-  END IF;
-
-  fresh := "postbox".queue_accept(consumer, event_ids, digests);
-
-  -- An event that was ignored is no duplicate if the consumer wants its type now.
-  IF cardinality(fresh) < total THEN
-    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
-      SELECT m.event_id
-      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
-      JOIN "postbox".queue_consumer c ON c.consumer = consumer
-      WHERE m.state <> 'ignored' AND (c.event_types IS NULL OR c.event_types::jsonb @> to_jsonb(m.event_type))
-      EXCEPT
-      SELECT unnest(fresh)));
-
-    is_repeat := ARRAY(
-      SELECT event_ids[n] NOT IN (SELECT unnest(fresh))
-      FROM generate_series(1, total) n);
-  END IF;
-
-  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
-  IF 'ignored' = ANY (states) THEN
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, event_ids[n], left(event_types[n], 255)
-    FROM generate_series(1, total) n
-    WHERE states[n] = 'ignored'
-      AND is_repeat[n] IS NOT TRUE
-      AND event_types[n] <> 'postbox.heartbeat'
-      AND strpos(headers[n]::text, '"dead-attempts":') = 0
-    ON CONFLICT DO NOTHING;
-  END IF;
-
-  -- Subscripts cost less than an unnest() for each array. They take constant time only in a generic plan.
-  WITH stored AS (
-    INSERT INTO "postbox".queue AS e (
-      consumer, id, event_id, lane, state, is_raw,
-      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload, digest)
-    SELECT
-      consumer, last_id + n, event_ids[n], lanes[n], replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
-      errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
-      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n]
-    FROM generate_series(1, total) n
-    WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
-    RETURNING e.lane, e.id, e.state)
-  -- The lanes are locked last, because workers skip or wait for them until the commit.
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-  SELECT consumer, s.lane, min(s.id)
-  FROM stored s
-  WHERE s.state IN ('new', 'dead')
-  GROUP BY s.lane
-  ORDER BY s.lane
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = l.head
-  WHERE false;
-
-  last_id := last_id + total;
-
-  -- An early event enters its lane at once if no lower number is missing.
-  IF 'early' = ANY (states) THEN
-    FOR this IN
-      SELECT DISTINCT m.lane
-      FROM unnest(lanes, states) m (lane, state)
-      WHERE m.state = 'early'
-      ORDER BY 1
-    LOOP
-      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
-    END LOOP;
-  END IF;
-
-  UPDATE "postbox".queue_receiver r
-  SET last_id = last_id,
-    received = r.received + cardinality(fresh),
-    duplicates = r.duplicates + messages - cardinality(fresh)
-  WHERE r.ctid = receiver;
-
-  PERFORM pg_notify('postbox_queue', consumer)
-  WHERE cardinality(fresh) > 0;
-
-  RETURN cardinality(fresh);
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_enqueue(
-  consumer        text,
-  term            text,
-  messages        integer,
-  event_ids       uuid[],
-  lanes           uuid[],
-  states          text[],
-  errors          text[],
-  topics          text[],
-  event_types     text[],
-  aggregate_types text[],
-  aggregate_ids   text[],
-  aggregate_seqs  bigint[],
-  schema_versions integer[],
-  content_types   text[],
-  headers         json[],
-  payloads        bytea[]
-)
-RETURNS integer
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  RETURN "postbox".queue_store(
-    consumer, term, messages, event_ids, lanes, states, errors, topics, event_types, aggregate_types, aggregate_ids,
-    aggregate_seqs, schema_versions, content_types, headers, payloads, NULL);
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".complete(lease uuid)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  taker   xid8;
-  address text;
-BEGIN
-  UPDATE "postbox".queue_lease s
-  SET state = 'done', ended_at = clock_timestamp()
-  WHERE s.id = lease AND s.state = 'open'
-  RETURNING s.taken_by, s.ctid INTO taker, address;
-
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'lease % has ended', lease
-      USING ERRCODE = 'PB009', HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
-  ELSIF taker = pg_current_xact_id() THEN
-    RAISE EXCEPTION 'take() is not committed yet'
-      USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
-  END IF;
-
-  -- For queue_readmit().
-  address := set_config('postbox.lease_row', address, true);
-END $body$;
-
--- If the database restricts new routines, a role that can change the table `queue` can still call these.
-DO $body$
-DECLARE
-  granted record;
-BEGIN
-  FOR granted IN
-    SELECT p.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
-    FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_proc p ON p.pronamespace = c.relnamespace
-    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
-    WHERE c.oid = pg_typeof(NULL::"postbox".queue)::text::regclass
-      AND a.privilege_type = 'INSERT'
-      AND p.proacl IS NOT NULL
-      AND p.proname IN ('queue_accept', 'queue_store')
-  LOOP
-    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
-  END LOOP;
-END $body$;
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 7, 'a29bd1860a1c671a', 1);
@@ -3589,494 +1510,13 @@ END IF;
 END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 8) THEN
-IF ARRAY[
-  'routine queue_is_copy/0'
-] <@ ARRAY(
-SELECT 'routine ' || p.proname || '/' || (
-  SELECT count(*)
-  FROM unnest(p.proargtypes::oid[]) parameter
-  JOIN pg_type t ON t.oid = parameter
-  WHERE t.typnamespace = p.pronamespace)
-FROM pg_proc p
-WHERE p.pronamespace = '"postbox"'::regnamespace) THEN
+IF false THEN
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- Workers get no events in a copy of a database, for as long as relays refuse its outbox. No plan depends on the
--- statistics of a drained queue.
-
--- Whether relays refuse the outbox in this schema, because its cursor comes from another database or a later time.
--- Workers then get no events until `postbox rebase` or `postbox reset-copy`. It is false where no relay has stored a
--- cursor, as in a database that only consumes, or in a test's clone. It runs as its owner, who may read the cursor.
-CREATE FUNCTION "postbox".queue_is_copy()
-RETURNS boolean
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  newest record;
-BEGIN
-  IF to_regclass($name$"postbox".cursor$name$) IS NULL THEN
-    RETURN false;
-  END IF;
-
-  SELECT c.system_id,
-    c.database <> (SELECT d.oid FROM pg_database d WHERE d.datname = current_database()) AS is_foreign,
-    pg_snapshot_xmax(c.since) > pg_snapshot_xmax(pg_current_snapshot()) AS is_ahead
-  INTO newest
-  FROM "postbox".cursor c
-  ORDER BY c.seq DESC
-  LIMIT 1;
-
-  IF newest.is_foreign OR newest.is_ahead THEN
-    RETURN true;
-  ELSIF NOT FOUND OR newest.system_id = 0 THEN
-    RETURN false;
-  END IF;
-
-  RETURN newest.system_id <> (pg_control_system()).system_identifier;
-EXCEPTION
-  -- A relay also accepts a cluster that it may not identify. A table without these columns is not postbox's.
-  WHEN insufficient_privilege OR undefined_column THEN
-    RETURN false;
-END $body$;
-
--- Every worker needs this, even where default privileges withhold EXECUTE.
-GRANT EXECUTE ON FUNCTION "postbox".queue_is_copy() TO PUBLIC;
-
-CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
-RETURNS TABLE (
-  lease          uuid,
-  event_id       uuid,
-  event_type     text,
-  aggregate_type text,
-  aggregate_id   text,
-  aggregate_seq  bigint,
-  schema_version integer,
-  content_type   text,
-  headers        json,
-  payload        bytea,
-  topic          text,
-  attempts       integer,
-  received_at    timestamptz
-)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  policy  record;
-  due     refcursor;
-  this    record;                                -- the current lane
-  event   record;
-  room    integer := max;                        -- how many more events fit into the batch
-  bytes   bigint := 0;
-  runs    integer := 0;                          -- the number of lanes in the batch
-  lanes   uuid[];
-  firsts  bigint[];
-  lasts   bigint[];
-BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
-      USING ERRCODE = 'PB010',
-      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
-  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c.lease_ms, c.is_paused INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
-  PERFORM set_config('synchronous_commit', 'off', true);
-
-  PERFORM "postbox".queue_settle(consumer);
-
-  IF random() < 0.01 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  IF policy.is_paused OR "postbox".queue_is_copy() THEN
-    RETURN;
-  END IF;
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  OPEN due FOR
-    SELECT l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-
-  WHILE room > 0 LOOP
-    FETCH due INTO this;
-    EXIT WHEN NOT FOUND;
-
-    FOR event IN
-      SELECT e.*
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT room
-    LOOP
-      EXIT WHEN event.state = 'dead';
-
-      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
-      bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
-        room := 0;
-        EXIT;
-      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
-        runs := runs + 1;
-        lanes[runs] := this.lane;
-        firsts[runs] := event.id;
-        lease := coalesce(lease, gen_random_uuid());
-      END IF;
-      lasts[runs] := event.id;
-
-      event_id := event.event_id;
-      event_type := event.event_type;
-      aggregate_type := event.aggregate_type;
-      aggregate_id := event.aggregate_id;
-      aggregate_seq := event.aggregate_seq;
-      schema_version := event.schema_version;
-      content_type := event.content_type;
-      headers := event.headers;
-      payload := event.payload;
-      topic := event.topic;
-      attempts := event.attempts;
-      received_at := event.received_at;
-      RETURN NEXT;
-
-      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-      EXIT WHEN room = 0;
-    END LOOP;
-
-    IF this.lane = lanes[runs] THEN
-      UPDATE "postbox".queue_lane l
-      SET due_at = NULL
-      WHERE l.consumer = consumer AND l.lane = this.lane;
-    ELSIF room > 0 THEN
-      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
-    END IF;
-  END LOOP;
-  CLOSE due;
-
-  IF runs > 0 THEN
-    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
-  END IF;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
-RETURNS timestamptz
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  due_from timestamptz;
-BEGIN
-  SELECT l.due_at INTO due_from
-  FROM "postbox".queue_lane l
-  WHERE l.consumer = consumer AND l.due_at <= now()
-  ORDER BY l.due_at
-  LIMIT 1;
-
-  -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
-  due_from := least(due_from, now() - interval '250 ms');
-
-  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from)
-  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from)
-  ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
-  SET held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
-
-  DELETE FROM "postbox".queue_worker
-  WHERE ctid = ANY (ARRAY(
-    SELECT w.ctid
-    FROM "postbox".queue_worker w
-    WHERE w.consumer = consumer AND w.seen_at < now() - interval '1 hour'
-    FOR UPDATE SKIP LOCKED));
-
-  RETURN due_from;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
-  policy      "postbox".queue_consumer,
-  worker      uuid,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer,
-  due_from    timestamptz
-)
-RETURNS text[]
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  due       refcursor;
-  this      record;                              -- the current lane
-  event     record;
-  events    text[] := '{}';
-  bytes     bigint := 0;
-  leased    tid[];                               -- the lanes of all new leases
-  is_unused boolean := true;                     -- `this` is in no lease yet
-  is_last   boolean := false;                    -- this call takes no further lease
-  has_trial boolean;                             -- the worker has a recent trial
-  busy      integer;                             -- the number of leases in `held`
-BEGIN
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  OPEN due FOR
-    SELECT l.ctid, l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-
-  FETCH due INTO this;
-  IF NOT FOUND OR "postbox".queue_is_copy() THEN
-    CLOSE due;
-    RETURN events;
-  END IF;
-
-  FOR taken IN 0..max - 1 LOOP
-    DECLARE
-      lease    uuid;
-      room     integer := batch;                 -- how many more events fit into this lease
-      runs     integer := 0;                     -- the number of lanes in this lease
-      is_trial boolean := false;
-      lanes    uuid[];
-      firsts   bigint[];
-      lasts    bigint[];
-    BEGIN
-      <<filling>>
-      WHILE room > 0 LOOP
-        IF NOT is_unused THEN
-          FETCH due INTO this;
-          is_last := NOT FOUND;
-          EXIT WHEN is_last;
-        END IF;
-        is_unused := false;
-
-        FOR event IN
-          SELECT e.*
-          FROM "postbox".queue e
-          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
-            AND e.state IN ('new', 'suspect', 'dead')
-          ORDER BY e.id
-          LIMIT room
-        LOOP
-          EXIT WHEN event.state = 'dead';
-
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
-          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
-          IF is_last OR runs > 0 AND event.state = 'suspect' THEN
-            is_unused := this.lane IS DISTINCT FROM lanes[runs];
-            EXIT filling;
-          END IF;
-
-          -- This event needs a trial.
-          IF event.last_outcome = 'abandoned' THEN
-            IF busy IS NULL THEN
-              SELECT count(*), bool_or((
-                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
-                FROM "postbox".queue_lease s
-                WHERE s.id = h.id::uuid AND s.state = 'open'))
-              INTO busy, has_trial
-              FROM json_object_keys(held::json) h (id);
-            END IF;
-            CONTINUE filling WHEN has_trial;
-
-            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
-            is_last := busy + taken >= concurrency;
-            EXIT filling WHEN is_last;
-            is_trial := true;
-            has_trial := true;
-          END IF;
-
-          IF this.lane IS DISTINCT FROM lanes[runs] THEN
-            runs := runs + 1;
-            lanes[runs] := this.lane;
-            firsts[runs] := event.id;
-            leased := array_append(leased, this.ctid);
-            lease := coalesce(lease, gen_random_uuid());
-          END IF;
-          lasts[runs] := event.id;
-          bytes := bytes + coalesce(octet_length(event.payload), 0);
-
-          events := array_append(events, json_build_object(
-            'lease', lease,
-            'event_id', event.event_id,
-            'event_type', event.event_type,
-            'aggregate_type', event.aggregate_type,
-            'aggregate_id', event.aggregate_id,
-            'aggregate_seq', event.aggregate_seq::text,
-            'schema_version', event.schema_version,
-            'content_type', event.content_type,
-            'headers', event.headers::text,
-            'payload', encode(event.payload, 'hex'),
-            'topic', event.topic,
-            'attempts', event.attempts,
-            'received_at', event.received_at,
-            'refuses_commit', policy.refuses_commit)::text);
-
-          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-          EXIT WHEN room = 0;
-        END LOOP;
-
-        IF this.lane IS DISTINCT FROM lanes[runs] THEN
-          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
-        END IF;
-      END LOOP;
-
-      IF runs > 0 THEN
-        INSERT INTO "postbox".queue_lease (
-          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, expires_at)
-        VALUES (
-          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial,
-          clock_timestamp() + policy.lease_ms * interval '1 ms');
-      END IF;
-    END;
-    EXIT WHEN is_last;
-  END LOOP;
-  CLOSE due;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (leased);
-
-  RETURN events;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".is_drained(consumer text)
-RETURNS boolean
-LANGUAGE sql STABLE
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-  SELECT c.is_paused
-    OR (
-      SELECT l.due_at
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = $1 AND l.due_at <= now() + interval '100 ms'
-      ORDER BY l.due_at
-      LIMIT 1) IS NULL
-    AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = $1
-        AND (s.state NOT IN ('open', 'started') OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = $1
-$body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  this    uuid;
-  address tid;
-  start   bigint;
-  first   record;
-BEGIN
-  FOREACH this IN ARRAY lanes LOOP
-    -- The lock waits for a receiver that is adding to the lane, and the next statement has a new snapshot that shows
-    -- those events. That needs READ COMMITTED.
-    SELECT l.ctid, l.head INTO address, start
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.lane = this
-    FOR UPDATE;
-
-    SELECT e.id, e.state, e.retry_at INTO first
-    FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
-    ORDER BY e.id
-    LIMIT 1;
-
-    IF FOUND THEN
-      UPDATE "postbox".queue_lane l
-      SET head = first.id,
-        due_at = CASE WHEN first.state = 'dead' THEN 'infinity' ELSE greatest(first.retry_at, now()) END
-      WHERE l.ctid = address;
-    ELSE
-      DELETE FROM "postbox".queue_lane l
-      WHERE l.ctid = address;
-    END IF;
-  END LOOP;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_close(consumer text, leases tid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  lease    "postbox".queue_lease;
-  applied  uuid[];
-  lanes    uuid[] := '{}';
-  outcomes text[] := '{}';
-BEGIN
-  IF cardinality(leases) = 0 THEN
-    RETURN;
-  END IF;
-
-  FOR lease IN
-    DELETE FROM "postbox".queue_lease s
-    WHERE s.ctid = ANY (leases)
-    RETURNING s.*
-  LOOP
-    lanes := lanes || lease.lanes;
-    IF lease.state <> 'done' THEN
-      outcomes := outcomes || "postbox".queue_record(lease);
-      CONTINUE;
-    END IF;
-
-    applied := '{}';
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      WITH gone AS (
-        DELETE FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.lane = lease.lanes[run]
-          AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-          AND e.state IN ('new', 'suspect')
-        RETURNING e.event_id)
-      SELECT applied || array_agg(g.event_id) INTO applied
-      FROM gone g;
-    END LOOP;
-
-    INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
-    VALUES (consumer, lease.ended_at, lease.id, applied);
-  END LOOP;
-
-  -- The lanes are locked in sorted order, to avoid deadlocks.
-  IF cardinality(lanes) > 1 THEN
-    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
-  END IF;
-  PERFORM "postbox".queue_advance(consumer, lanes);
-
-  IF cardinality(outcomes) > 0 THEN
-    PERFORM "postbox".queue_count(consumer, cardinality(array_positions(outcomes, 'failure')),
-      cardinality(array_positions(outcomes, 'ignored')));
-  END IF;
-END $body$;
+-- checksum: aaf78685e6e50504
+-- Changes only routines.
 
 CREATE OR REPLACE FUNCTION "postbox".queue_expire(consumer text)
 RETURNS void
@@ -4105,6 +1545,7 @@ BEGIN
     LIMIT 1000
     FOR UPDATE SKIP LOCKED));
 END $body$;
+
 $step$;
 END IF;
 INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 8, 'aaf78685e6e50504', 1);
@@ -4131,10 +1572,8 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 1
--- A worker gets only the types that it has declared. An event without a handler waits, steps aside and returns, and
--- only set_consumer() removes a type. The reply to a heartbeat has the consumer's warnings, also about the first
--- mistakes. Workers go on after pg_upgrade, and keep waiting in a copy whose transaction counter has caught up.
--- Leases are taken and closed as sets, and the reply says when the worker must call again.
+-- checksum: eb1ed9d0f3704b02
+-- Events without a handler.
 
 -- A comment may have to wait for a vacuum, so these come before the locks that others wait for.
 COMMENT ON TABLE "postbox".queue IS
@@ -4224,6 +1663,7 @@ EXCEPTION
   WHEN insufficient_privilege OR undefined_column THEN
     RETURN false;
 END $body$;
+GRANT EXECUTE ON FUNCTION "postbox".queue_is_copy() TO PUBLIC;
 
 CREATE FUNCTION "postbox".queue_parse_options(options text)
 RETURNS jsonb
@@ -4248,170 +1688,6 @@ BEGIN
   RETURN given;
 END $body$;
 
-CREATE FUNCTION "postbox".queue_prepare_worker(
-  policy    "postbox".queue_consumer,
-  worker    uuid,
-  max       integer,
-  OUT types jsonb,
-  OUT late  text[]
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-BEGIN
-  SELECT w.event_types, ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at))
-  INTO types, late
-  FROM "postbox".queue_worker w
-  WHERE w.consumer = policy.consumer AND w.id = worker AND w.revision = policy.revision;
-
-  IF NOT FOUND THEN
-    types := "postbox".queue_types_of(policy.consumer, worker);
-    PERFORM "postbox".queue_find_aside(policy.consumer);
-
-    UPDATE "postbox".queue_worker w
-    SET event_types = types, revision = policy.revision
-    WHERE w.consumer = policy.consumer AND w.id = worker
-    RETURNING ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, types, w.started_at)) INTO late;
-  END IF;
-
-  IF late <> '{}' THEN
-    PERFORM "postbox".queue_return(policy.consumer, late, max);
-  END IF;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_wants_all(consumer text, counts_replaced boolean)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-BEGIN
-  RETURN (
-    SELECT bool_or(list = 'null')
-      OR bool_or(list IS NULL AND d.kind IN ('file', 'option'))
-        AND NOT bool_or(list IS NOT NULL AND d.kind IN ('worker', 'sql'))
-    FROM "postbox".queue_declaration d, jsonb_extract_path(d.options::jsonb, 'event_types') list
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (counts_replaced OR d.replaced_us IS NULL)
-  ) IS TRUE;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_types_of(consumer text, worker uuid)
-RETURNS jsonb
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  own           jsonb;
-  has_more      boolean;                         -- the queue can have types that the present lists lack
-  is_configured boolean;                         -- a file or SQL has a list
-BEGIN
-  SELECT d.options::jsonb -> 'event_types' INTO own
-  FROM "postbox".queue_declaration d
-  WHERE d.consumer = consumer AND d.declarer = worker;
-
-  IF own IS NOT NULL THEN
-    RETURN nullif(own, 'null');
-  END IF;
-
-  SELECT bool_or(d.kind = 'worker' OR d.replaced_us IS NOT NULL),
-    bool_or(d.kind <> 'worker' AND d.options::jsonb -> 'event_types' IS NOT NULL)
-  INTO has_more, is_configured
-  FROM "postbox".queue_declaration d
-  WHERE d.consumer = consumer AND d.lapsed_us IS NULL;
-
-  IF has_more IS NOT TRUE OR worker IS NOT NULL AND NOT is_configured OR "postbox".queue_wants_all(consumer, false) THEN
-    RETURN NULL;
-  END IF;
-
-  RETURN (
-    SELECT jsonb_agg(DISTINCT name)
-    FROM "postbox".queue_declaration d, jsonb_array_elements(nullif(d.options::jsonb -> 'event_types', 'null')) name
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (d.kind = 'worker' OR d.replaced_us IS NULL));
-END $body$;
-
-CREATE FUNCTION "postbox".set_consumer(consumer text, options text)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given     jsonb := "postbox".queue_parse_options(options);
-  types     jsonb := given -> 'event_types';
-  missing   jsonb := given;                      -- what the existing declarations cannot express
-  list      record;
-  is_enough boolean;
-  discarded bigint := 0;
-  now_us    bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-BEGIN
-  IF given = '{}' OR given - 'event_types' - 'topics' <> '{}' OR 'null' IN (types, given -> 'topics') THEN
-    RAISE EXCEPTION 'the options must have a list in event_types or topics, and no other key'
-      USING ERRCODE = 'PB012', HINT = 'declare_consumer() sets the policy, and can ask for all types or topics.';
-  END IF;
-
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NULL
-  FOR UPDATE;
-
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(left(consumer, 200))
-      USING ERRCODE = 'PB011', HINT = 'In a migration that also runs on new databases, call declare_consumer() first.';
-  END IF;
-
-  FOR list IN SELECT * FROM jsonb_each(given) LOOP
-    UPDATE "postbox".queue_declaration d
-    SET options = jsonb_set(d.options::jsonb, ARRAY[list.key], (
-      SELECT coalesce(jsonb_agg(name), '[]')
-      FROM jsonb_array_elements(list.value) name
-      WHERE d.options::jsonb -> list.key = 'null' OR d.options::jsonb -> list.key @> name))
-    WHERE d.consumer = consumer AND (d.options::jsonb -> list.key IS NOT NULL OR d.replaced_us IS NOT NULL);
-
-    -- A declaration in SQL outlasts every later file, so none is added if the others already give this list.
-    SELECT jsonb_agg(name) @> list.value
-      AND (bool_or(d.kind IN ('worker', 'sql') AND name IS NOT NULL)
-        OR NOT bool_or(d.kind IN ('file', 'option') AND d.options::jsonb -> list.key IS NULL))
-    INTO is_enough
-    FROM "postbox".queue_declaration d
-    LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (list.key = 'event_types' OR d.replaced_us IS NULL);
-
-    missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
-  END LOOP;
-
-  -- The routes of an earlier file would still bring events under these topics.
-  UPDATE "postbox".queue_declaration d
-  SET options = d.options::jsonb - 'routes'
-  WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration other
-    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL AND other.lapsed_us IS NULL);
-
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
-  WHERE missing <> '{}';
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1, event_types = coalesce(types::text, c.event_types)
-  WHERE c.consumer = consumer;
-
-  IF types IS NOT NULL THEN
-    -- Workers wait for this lock until the caller commits, so it is taken only if necessary.
-    PERFORM "postbox".queue_lock_counter(consumer)
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
-
-    UPDATE "postbox".queue e
-    SET state = 'discarded', error = 'its type was removed from the consumer'
-    WHERE e.consumer = consumer AND e.state = 'aside' AND NOT types @> to_jsonb(e.event_type);
-    GET DIAGNOSTICS discarded = ROW_COUNT;
-
-    DELETE FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
-  END IF;
-
-  INSERT INTO "postbox".queue_operation (verb, consumer, selection, events, who)
-  VALUES ('set', consumer, given, discarded, current_user);
-END $body$;
-
 CREATE FUNCTION "postbox".queue_lock_counter(consumer text)
 RETURNS void
 LANGUAGE sql
@@ -4422,56 +1698,6 @@ AS $body$
   SET ignored = c.ignored
   WHERE false
 $body$;
-
-CREATE FUNCTION "postbox".queue_note_unhandled(
-  consumer    text,
-  event_type  text,
-  lane        uuid,
-  id          bigint,
-  is_reported boolean,
-  may_wait    boolean
-)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  since timestamptz;
-BEGIN
-  PERFORM "postbox".queue_lock_counter(consumer);
-
-  -- The time counts only while the event that started it has no handler.
-  SELECT u.since INTO since
-  FROM "postbox".queue_unhandled u
-  WHERE u.consumer = consumer AND u.event_type = event_type AND (
-    SELECT e.state IN ('suspect', 'aside') AND e.last_outcome = 'unhandled'
-    FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.lane = u.lane AND e.id = u.id);
-
-  IF NOT FOUND THEN
-    INSERT INTO "postbox".queue_unhandled (consumer, event_type, lane, id, is_reported)
-    VALUES (consumer, event_type, lane, id, is_reported)
-    ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
-    SET since = now(), lane = excluded.lane, id = excluded.id, is_reported = excluded.is_reported;
-  END IF;
-
-  IF may_wait AND (since IS NULL OR since > now() - interval '5 minutes') THEN
-    RETURN false;
-  END IF;
-
-  -- A worker that has started since the last event stepped aside must get its turn first; see queue_returning().
-  UPDATE "postbox".queue_unhandled u
-  SET aside_at = now(), is_reported = is_reported
-  WHERE u.consumer = consumer AND u.event_type = event_type AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_worker w
-    WHERE w.consumer = consumer
-      AND w.started_at > u.aside_at
-      AND w.seen_at > now() - interval '15 s'
-      AND (w.event_types::jsonb @> to_jsonb(event_type)) IS NOT FALSE);
-
-  RETURN FOUND;
-END $body$;
 
 CREATE FUNCTION "postbox".queue_skip_downtime(consumer text)
 RETURNS void
@@ -4494,197 +1720,6 @@ BEGIN
       WHERE e.consumer = consumer AND e.lane = u.lane AND e.id = u.id))
     WHERE u.consumer = consumer AND u.aside_at IS NULL;
   END IF;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_pass_over(consumer text, lane uuid, id bigint, report text)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  event       record;
-  listed      jsonb;
-  has_worker  boolean;                           -- a running worker gets this type
-  has_handler boolean;                           -- it has also declared the type
-  may_wait    boolean;
-  steps_aside boolean := false;
-BEGIN
-  SELECT e.ctid, e.event_id, e.event_type INTO event
-  FROM "postbox".queue e
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-
-  IF NOT FOUND THEN
-    RETURN true;
-  END IF;
-
-  SELECT count(*) > 0, count(d.options::jsonb -> 'event_types') > 0 INTO has_worker, has_handler
-  FROM "postbox".queue_worker w
-  LEFT JOIN "postbox".queue_declaration d ON d.consumer = consumer AND d.declarer = w.id
-  WHERE w.consumer = consumer
-    AND w.seen_at > now() - interval '15 s'
-    AND (w.event_types::jsonb @> to_jsonb(event.event_type)) IS NOT FALSE;
-
-  IF has_worker AND report IS NULL THEN
-    RETURN false;
-  END IF;
-
-  -- An empty list stands for all types, whose events wait for a handler instead of failing.
-  SELECT nullif(c.event_types, '[]') INTO listed
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- An event without a type is never ignored: the receiver may have looked for the type in the wrong field.
-  IF event.event_type <> ''
-    AND NOT listed @> to_jsonb(event.event_type)
-    AND NOT "postbox".queue_wants_all(consumer, true)
-  THEN
-    DELETE FROM "postbox".queue e
-    WHERE e.ctid = event.ctid;
-
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    VALUES (consumer, event.event_id, left(event.event_type, 255))
-    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
-    SET ignored_at = now();
-
-    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
-    PERFORM "postbox".queue_count(consumer, 0, 1);
-    RETURN true;
-  END IF;
-
-  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
-  IF NOT has_handler AND length(event.event_type) BETWEEN 1 AND 255 THEN
-    -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
-    may_wait := (listed @> to_jsonb(event.event_type)) IS NOT FALSE OR "postbox".queue_wants_all(consumer, false);
-    steps_aside := "postbox".queue_note_unhandled(consumer, event.event_type, lane, id, report IS NOT NULL, may_wait);
-  END IF;
-
-  -- The view queue_event shows both states as `retry`, and the time tells them apart.
-  UPDATE "postbox".queue e
-  SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
-    retry_at = CASE WHEN steps_aside THEN '9999-06-01' ELSE now() END,
-    last_outcome = 'unhandled',
-    error = CASE
-      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
-      ELSE coalesce(report, 'no running worker has a handler for this type')
-    END
-  WHERE e.ctid = event.ctid;
-
-  IF steps_aside THEN
-    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
-  ELSE
-    UPDATE "postbox".queue_lane l
-    SET head = id, due_at = now() + interval '5 s'
-    WHERE l.consumer = consumer AND l.lane = lane;
-  END IF;
-  RETURN true;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_returning(consumer text, types jsonb, started_at timestamptz)
-RETURNS SETOF text
-LANGUAGE sql STABLE
-AS $body$
-  SELECT u.event_type
-  FROM "postbox".queue_unhandled u
-  WHERE u.consumer = $1
-    AND ($2 @> to_jsonb(u.event_type)) IS NOT FALSE
-    AND (NOT u.is_reported OR u.aside_at < $3)
-$body$;
-
-CREATE FUNCTION "postbox".queue_return_lane(consumer text, lane uuid, types text[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-BEGIN
-  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
-  WITH returned AS (
-    UPDATE "postbox".queue e
-    SET state = 'suspect', retry_at = NULL, last_outcome = NULL, error = NULL
-    WHERE e.consumer = consumer AND e.lane = lane AND concat(e.state) = 'aside' AND e.event_type = ANY (types)
-    RETURNING e.id)
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-  SELECT consumer, lane, min(r.id)
-  FROM returned r
-  HAVING count(*) > 0
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = least(l.head, excluded.head), due_at = CASE WHEN excluded.head < l.head THEN now() ELSE l.due_at END;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_return(consumer text, types text[], max integer)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
-  unhandled  record;
-  lanes      uuid[];
-  this       uuid;
-BEGIN
-  -- A receiver may be adding one of the lanes, and waiting for another that the caller has locked.
-  PERFORM
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer
-  FOR UPDATE SKIP LOCKED;
-
-  IF NOT FOUND THEN
-    RETURN;
-  END IF;
-
-  PERFORM "postbox".queue_lock_counter(consumer);
-
-  UPDATE "postbox".queue_lane
-  SET due_at = now()
-  WHERE ctid = ANY (ARRAY(
-    SELECT l.ctid
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at > now() AND l.due_at <= now() + interval '6 s' AND (
-      SELECT e.last_outcome = 'unhandled' AND e.event_type = ANY (types)
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id = l.head)
-    ORDER BY l.due_at
-    FOR UPDATE SKIP LOCKED));
-
-  FOR unhandled IN
-    SELECT u.ctid, u.event_type, u.return_from
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.event_type = ANY (types)
-  LOOP
-    lanes := ARRAY(
-      SELECT DISTINCT ON (e.event_type, e.lane) e.lane
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.state = 'aside'
-        AND (e.event_type, e.lane) >= (unhandled.event_type, coalesce(unhandled.return_from, first_lane))
-        AND e.event_type <= unhandled.event_type
-      ORDER BY e.event_type, e.lane
-      LIMIT max + 1);
-
-    FOREACH this IN ARRAY lanes[:max] LOOP
-      -- IS NOT NULL would let the planner choose the index of due lanes.
-      PERFORM
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = consumer AND l.lane = this AND num_nulls(l.due_at) = 0
-      FOR UPDATE SKIP LOCKED;
-
-      IF FOUND OR NOT EXISTS (
-        SELECT
-        FROM "postbox".queue_lane l
-        WHERE l.consumer = consumer AND l.lane = this
-      ) THEN
-        PERFORM "postbox".queue_return_lane(consumer, this, types);
-      END IF;
-    END LOOP;
-
-    -- After the last lane, another round looks for those that were leased.
-    IF lanes = '{}' AND unhandled.return_from IS NULL THEN
-      DELETE FROM "postbox".queue_unhandled u
-      WHERE u.ctid = unhandled.ctid;
-    ELSE
-      UPDATE "postbox".queue_unhandled u
-      SET since = now(), return_from = lanes[max + 1]
-      WHERE u.ctid = unhandled.ctid;
-    END IF;
-  END LOOP;
 END $body$;
 
 CREATE FUNCTION "postbox".queue_find_aside(consumer text)
@@ -4727,53 +1762,6 @@ AS $body$
   END
 $body$;
 
-CREATE FUNCTION "postbox".queue_outbox_faults(OUT lacks_relay boolean, OUT lacks_commit_order boolean)
-LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp
-SET enable_seqscan = off
-SET jit = off
-AS $body$
-DECLARE
-  passed_id bigint;
-BEGIN
-  IF to_regclass($name$"postbox".lease$name$) IS NULL THEN
-    RETURN;
-  END IF;
-
-  -- The result is null if no relay has ever run.
-  SELECT NOT bool_or(l.owner IS NOT NULL AND l.until > now()) INTO lacks_relay
-  FROM "postbox".lease l
-  WHERE l.stream = 'main';
-
-  -- A relay with tenants holds no lease while an outbox is idle, so this counts only if an event has been waiting.
-  IF lacks_relay THEN
-    SELECT c.max_id INTO passed_id
-    FROM "postbox".cursor c
-    WHERE c.stream = 'main' AND c.shard = 0
-    ORDER BY c.seq DESC
-    LIMIT 1;
-
-    lacks_relay := (
-      SELECT o.created_at < now() - interval '4 s'
-      FROM "postbox".outbox o
-      WHERE o.id > coalesce(passed_id, 0)
-      ORDER BY o.id
-      LIMIT 1) IS TRUE;
-  END IF;
-
-  lacks_relay := coalesce(lacks_relay, true);
-  lacks_commit_order := NOT "postbox".commit_order();
-EXCEPTION
-  -- An older outbox does not have the setting.
-  WHEN undefined_function THEN
-    lacks_commit_order := true;
-  -- Tables that the owner may not read, or that lack these columns, belong to somebody else.
-  WHEN insufficient_privilege OR undefined_table OR undefined_column THEN
-    RETURN;
-END $body$;
-
-GRANT EXECUTE ON FUNCTION "postbox".queue_outbox_faults() TO PUBLIC;
-
 CREATE FUNCTION "postbox".queue_first_declared(consumer text)
 RETURNS timestamptz
 LANGUAGE plpgsql STABLE
@@ -4784,877 +1772,6 @@ BEGIN
     SELECT to_timestamp(min(d.first_us) / 1e6)
     FROM "postbox".queue_declaration d
     WHERE d.consumer = consumer);
-END $body$;
-
-CREATE FUNCTION "postbox".queue_had_applied(consumer text, moment timestamptz)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-BEGIN
-  RETURN EXISTS (
-    SELECT
-    FROM "postbox".queue_applied a
-    WHERE a.consumer = consumer AND a.applied_at < moment);
-END $body$;
-
-CREATE FUNCTION "postbox".queue_has_joined_late(consumer text)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  declared_at timestamptz := "postbox".queue_first_declared(consumer);
-BEGIN
-  IF declared_at IS NULL OR declared_at < now() - interval '5 s' OR "postbox".queue_had_applied(consumer, declared_at) THEN
-    RETURN false;
-  END IF;
-
-  -- A command or a migration has chosen where its consumer starts.
-  PERFORM
-  FROM "postbox".queue_declaration d
-  WHERE d.consumer = consumer AND d.kind <> 'worker';
-
-  IF FOUND THEN
-    RETURN false;
-  END IF;
-
-  PERFORM
-  FROM "postbox".queue e
-  WHERE e.consumer = consumer AND e.received_at < declared_at
-  LIMIT 1;
-
-  RETURN NOT FOUND AND EXISTS (
-    SELECT
-    FROM "postbox".queue_consumer c
-    JOIN "postbox".queue_receiver r ON r.consumer = c.consumer
-    WHERE c.consumer <> consumer AND c.is_subscribed AND r.received > 0);
-END $body$;
-
-CREATE FUNCTION "postbox".queue_mistakes(consumer text, worker uuid)
-RETURNS TABLE (code text, subject text, text text)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  name   text := "postbox".queue_quote(consumer);
-  own    record;
-  outbox record;
-  newer  timestamptz;
-BEGIN
-  SELECT w.started_at, c.is_subscribed, c.event_types, c.renamed_to INTO own
-  FROM "postbox".queue_consumer c
-  JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker
-  WHERE c.consumer = consumer;
-
-  -- A configuration file names the source of a consumer that has not subscribed.
-  IF own.is_subscribed IS NOT TRUE OR own.renamed_to IS NOT NULL THEN
-    RETURN;
-  END IF;
-
-  subject := '';
-  IF own.started_at >= now() AND "postbox".queue_has_joined_late(consumer) THEN
-    code := 'joined';
-    text := format(
-      'consumer %1$s is new, and lacks the events that other consumers have already received; hint: if it had another '
-        || 'name, both names now apply each event, until you run `postbox consumers rename OLD %1$s`; only if it is new '
-        || 'and needs those events, run `postbox consumers backfill %1$s --since 7d`',
-      name);
-    RETURN NEXT;
-  END IF;
-
-  -- The relay and the other workers of a deploy start at about the same time as this worker.
-  IF own.started_at > now() - interval '4 s' THEN
-    RETURN;
-  END IF;
-
-  SELECT * INTO outbox
-  FROM "postbox".queue_outbox_faults();
-
-  -- A relay or a receiver that has this consumer in its configuration renews a declaration.
-  IF outbox.lacks_relay IS NOT FALSE AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer
-      AND d.kind IN ('file', 'option')
-      AND d.live_until_us > extract(epoch FROM now()) * 1000000
-  ) THEN
-    code := 'no_relay';
-    text := format(
-      'no relay runs, so consumer %s gets no new events; hint: start this program with `postbox run -- COMMAND`, or run '
-        || '`postbox relay` beside it',
-      name);
-    RETURN NEXT;
-  END IF;
-
-  IF outbox.lacks_commit_order THEN
-    code := 'commit_order';
-    text := format(
-      'commit order is off, so consumer %s may get an aggregate''s events in the wrong order if a transaction publishes '
-        || 'before it updates its row; hint: run `postbox setup`',
-      name);
-    RETURN NEXT;
-  END IF;
-
-  FOR subject IN
-    SELECT c.consumer
-    FROM "postbox".queue_consumer c
-    WHERE c.consumer <> consumer
-      AND c.is_subscribed
-      AND c.renamed_to IS NULL
-      AND c.event_types::jsonb IS NOT DISTINCT FROM own.event_types::jsonb
-      AND NOT EXISTS (
-        SELECT
-        FROM "postbox".queue_worker w
-        WHERE w.consumer = c.consumer AND w.seen_at > now() - interval '5 s')
-  LOOP
-    -- One of the two names is less than a day old, and the other was in use before it. After a rollback, the older runs.
-    newer := greatest("postbox".queue_first_declared(consumer), "postbox".queue_first_declared(subject));
-    CONTINUE WHEN newer IS NULL OR newer < now() - interval '1 day';
-    CONTINUE WHEN "postbox".queue_had_applied(consumer, newer) = "postbox".queue_had_applied(subject, newer);
-
-    code := 'renamed';
-    text := format(
-      'consumer %2$s has the same event types as %1$s, and has stopped; it still collects events, and would apply them '
-        || 'too; hint: if it is another program, start it again; only if %1$s has replaced it, run '
-        || '`postbox consumers rename %2$s %1$s`',
-      name, "postbox".queue_quote(subject));
-    RETURN NEXT;
-  END LOOP;
-END $body$;
-
-CREATE FUNCTION "postbox".expect_consumers()
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  INSERT INTO "postbox".migration (part, version, checksum)
-  VALUES ('setup', 1, '')
-  ON CONFLICT DO NOTHING;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_warnings(consumer text, worker uuid)
-RETURNS TABLE (code text, subject text, text text)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  name      text := "postbox".queue_quote(consumer);
-  types     jsonb := "postbox".queue_types_of(consumer, worker);
-  wanted    jsonb;
-  late      text[];
-  unhandled record;
-  events    bigint;
-BEGIN
-  IF "postbox".queue_is_copy() THEN
-    code := 'copy';
-    subject := '';
-    text := format(
-      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
-      name);
-    RETURN NEXT;
-    RETURN;
-  END IF;
-
-  RETURN QUERY
-  SELECT *
-  FROM "postbox".queue_mistakes(consumer, worker);
-
-  late := ARRAY(
-    SELECT "postbox".queue_returning(consumer, types, w.started_at)
-    FROM "postbox".queue_worker w
-    WHERE w.consumer = consumer AND w.id = worker);
-
-  FOR unhandled IN
-    SELECT u.event_type, u.aside_at, "postbox".queue_quote(u.event_type) AS quoted
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND (u.aside_at IS NOT NULL OR NOT u.is_reported)
-    ORDER BY u.event_type
-    LIMIT 100
-  LOOP
-    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
-    PERFORM
-    FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN unhandled.event_type AND unhandled.event_type
-    ORDER BY e.event_type
-    LIMIT 1000;
-    GET DIAGNOSTICS events = ROW_COUNT;
-
-    subject := unhandled.event_type;
-    IF subject = ANY (late) THEN
-      CONTINUE WHEN unhandled.aside_at IS NULL;
-
-      code := 'late';
-      text := format(
-        'consumer %s now gets the events of the type %s that had stepped aside; they are late, so newer events of their '
-          || 'aggregates may have come first',
-        name, unhandled.quoted);
-    ELSIF unhandled.aside_at IS NULL THEN
-      code := 'unhandled';
-      text := format(
-        'no running worker of consumer %s has a handler for the type %s, so its events wait, and step aside after five '
-          || 'minutes; hint: start a worker that has the handler',
-        name, unhandled.quoted);
-    ELSE
-      CONTINUE WHEN events = 0;
-
-      code := 'aside';
-      text := format(
-        'no running worker of consumer %1$s has a handler for the type %2$s, so its events have stepped aside (at least '
-          || '%3$s); hint: they return when a worker with the handler starts; if the handler is gone for good, run '
-          || '`postbox consumers remove %1$s --type %2$s`',
-        name, unhandled.quoted, events);
-    END IF;
-    RETURN NEXT;
-  END LOOP;
-
-  -- A rename marks the events that it has moved as ignored by the old name.
-  SELECT coalesce(types, c.event_types::jsonb) INTO wanted
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NULL;
-
-  -- By default, the outbox keeps an event for seven days.
-  FOR subject IN SELECT jsonb_array_elements_text(wanted) LOOP
-    PERFORM
-    FROM "postbox".queue_ignored i
-    WHERE i.consumer = consumer
-      AND (i.event_type, i.ignored_at) > (subject, now() - interval '7 days')
-      AND i.event_type <= subject
-    ORDER BY i.event_type, i.ignored_at
-    LIMIT 1000;
-    GET DIAGNOSTICS events = ROW_COUNT;
-    CONTINUE WHEN events = 0;
-
-    code := 'ignored';
-    text := format(
-      'consumer %1$s has ignored events of the type %2$s before that type was declared (at least %3$s); hint: to deliver '
-        || 'them, run `postbox consumers backfill %1$s --ignored`; if another service has published them, see `postbox check`',
-      name, "postbox".queue_quote(subject), events);
-    RETURN NEXT;
-  END LOOP;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb := "postbox".queue_parse_options(options);
-  worker   uuid := given ->> 'worker';
-  blocks   boolean := given -> 'dead_blocks';
-  new_name text;
-  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-BEGIN
-  SELECT c.renamed_to INTO new_name
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- An old replica must still start. It gets no events.
-  IF new_name IS NOT NULL THEN
-    RAISE WARNING 'consumer % was renamed to %', consumer, new_name;
-    RETURN;
-  END IF;
-
-  IF NOT FOUND OR NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.kind = 'file'
-  ) THEN
-    PERFORM "postbox".subscribe(consumer);
-  END IF;
-
-  -- A relay resets the settings that only stopped workers have asked for. This one cannot wait for a relay, because no
-  -- retry makes up for an event that has overtaken a dead one.
-  IF worker IS NOT NULL AND blocks IS NULL THEN
-    SELECT nullif(bool_and(d.kind = 'worker' AND d.live_until_us <= now_us AND w.id IS NULL), false) INTO blocks
-    FROM "postbox".queue_declaration d
-    LEFT JOIN "postbox".queue_worker w
-      ON w.consumer = d.consumer AND w.id = d.declarer AND w.seen_at > now() - interval '15 s'
-    WHERE d.consumer = consumer AND d.options::jsonb @> '{"dead_blocks": false}';
-  END IF;
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1,
-    attempts_max = coalesce((given -> 'attempts_max')::integer, c.attempts_max),
-    backoff_ms = coalesce((given -> 'backoff_ms')::bigint, c.backoff_ms),
-    backoff_max_ms = coalesce((given -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
-    lease_ms = coalesce((given -> 'lease_ms')::bigint, c.lease_ms),
-    dead_blocks = coalesce(blocks, c.dead_blocks),
-    event_types = (
-      SELECT jsonb_agg(DISTINCT name)
-      FROM jsonb_array_elements_text(
-        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
-  WHERE c.consumer = consumer;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
-    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
-  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
-  SET options = excluded.options,
-    declared_us = excluded.declared_us,
-    live_until_us = excluded.live_until_us,
-    replaced_us = NULL,
-    lapsed_us = NULL;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
-RETURNS timestamptz
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  due_from timestamptz;
-  now_us   bigint := extract(epoch FROM now()) * 1000000;
-BEGIN
-  SELECT l.due_at INTO due_from
-  FROM "postbox".queue_lane l
-  WHERE l.consumer = consumer AND l.due_at <= now()
-  ORDER BY l.due_at
-  LIMIT 1;
-
-  -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
-  due_from := least(due_from, now() - interval '250 ms');
-
-  -- A copy of the database gives out no events.
-  IF "postbox".queue_is_copy() THEN
-    due_from := 'infinity';
-  END IF;
-
-  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from)
-  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from)
-  ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
-  SET concurrency = excluded.concurrency, held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
-
-  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
-  UPDATE "postbox".queue_declaration
-  SET live_until_us = now_us
-  WHERE ctid = (
-    SELECT d.ctid
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.declarer = worker AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
-    FOR UPDATE SKIP LOCKED);
-
-  DELETE FROM "postbox".queue_worker
-  WHERE ctid = ANY (ARRAY(
-    SELECT w.ctid
-    FROM "postbox".queue_worker w
-    WHERE w.consumer = consumer AND w.seen_at < now() - interval '1 hour'
-    FOR UPDATE SKIP LOCKED));
-
-  RETURN due_from;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
-  policy      "postbox".queue_consumer,
-  worker      uuid,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer,
-  due_from    timestamptz
-)
-RETURNS text[]
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  this      record;                              -- the current lane
-  event     record;
-  events    text[] := '{}';
-  bytes     bigint := 0;
-  leased    tid[] := '{}';                       -- the lanes of all new leases
-  is_unused boolean := true;                     -- `this` is in no lease yet
-  is_last   boolean := false;                    -- this call takes no further lease
-  has_trial boolean;                             -- the worker has a recent trial
-  busy      integer;                             -- the number of leases in `held`
-  prepared  record;
-  types     jsonb;                               -- see queue_prepare_worker()
-  late      text[];
-  others    text[] := '{}';                      -- the types that are left for other workers
-  passes    integer := 500;                      -- how many more events this call may pass over
-  is_passed boolean;
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.ctid, l.lane, l.head, l.due_at
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-      AND l.ctid <> ALL (leased)
-      AND (others = '{}' OR (
-        SELECT e.event_type = ANY (others)
-        FROM "postbox".queue e
-        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-        ORDER BY e.id
-        LIMIT 1) IS NOT TRUE)
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-BEGIN
-  IF policy.event_types IS NOT NULL THEN
-    prepared := "postbox".queue_prepare_worker(policy, worker, max);
-    types := prepared.types;
-    late := prepared.late;
-  END IF;
-
-  OPEN due;
-  FETCH due INTO this;
-  IF NOT FOUND THEN
-    CLOSE due;
-    RETURN events;
-  END IF;
-
-  FOR taken IN 0..max - 1 LOOP
-    DECLARE
-      lease    uuid;
-      room     integer := batch;                 -- how many more events fit into this lease
-      runs     integer := 0;                     -- the number of lanes in this lease
-      is_trial boolean := false;
-      lanes    uuid[];
-      firsts   bigint[];
-      lasts    bigint[];
-    BEGIN
-      <<filling>>
-      WHILE room > 0 LOOP
-        IF NOT is_unused THEN
-          FETCH due INTO this;
-          is_last := NOT FOUND;
-          EXIT WHEN is_last;
-        END IF;
-        is_unused := false;
-        is_passed := false;
-
-        IF late <> '{}' THEN
-          PERFORM "postbox".queue_return_lane(policy.consumer, this.lane, late);
-
-          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
-          FROM "postbox".queue_lane l
-          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
-        END IF;
-
-        FOR event IN
-          SELECT e.*
-          FROM "postbox".queue e
-          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
-            AND e.state IN ('new', 'suspect', 'dead')
-          ORDER BY e.id
-          LIMIT room
-        LOOP
-          EXIT WHEN event.state = 'dead';
-
-          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> '';
-          EXIT WHEN is_passed;
-
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
-          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
-          IF is_last OR runs > 0 AND event.state = 'suspect' THEN
-            is_unused := this.lane IS DISTINCT FROM lanes[runs];
-            EXIT filling;
-          END IF;
-
-          -- This event needs a trial.
-          IF event.last_outcome = 'abandoned' THEN
-            IF busy IS NULL THEN
-              SELECT count(*), bool_or((
-                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
-                FROM "postbox".queue_lease s
-                WHERE s.id = h.id::uuid AND s.state = 'open'))
-              INTO busy, has_trial
-              FROM json_object_keys(held::json) h (id);
-            END IF;
-            CONTINUE filling WHEN has_trial;
-
-            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
-            is_last := busy + taken >= concurrency;
-            EXIT filling WHEN is_last;
-            is_trial := true;
-            has_trial := true;
-          END IF;
-
-          IF this.lane IS DISTINCT FROM lanes[runs] THEN
-            runs := runs + 1;
-            lanes[runs] := this.lane;
-            firsts[runs] := event.id;
-            leased := array_append(leased, this.ctid);
-            lease := coalesce(lease, gen_random_uuid());
-          END IF;
-          lasts[runs] := event.id;
-          bytes := bytes + coalesce(octet_length(event.payload), 0);
-
-          events := array_append(events, json_build_object(
-            'lease', lease,
-            'event_id', event.event_id,
-            'event_type', event.event_type,
-            'aggregate_type', event.aggregate_type,
-            'aggregate_id', event.aggregate_id,
-            'aggregate_seq', event.aggregate_seq::text,
-            'schema_version', event.schema_version,
-            'content_type', event.content_type,
-            'headers', event.headers::text,
-            'payload', encode(event.payload, 'hex'),
-            'topic', event.topic,
-            'attempts', event.attempts,
-            'received_at', event.received_at,
-            'refuses_commit', policy.refuses_commit)::text);
-
-          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-          EXIT WHEN room = 0;
-        END LOOP;
-
-        CONTINUE WHEN this.lane = lanes[runs];
-
-        IF is_passed IS NOT TRUE THEN
-          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
-        ELSIF passes = 0 THEN
-          -- The worker would take an empty reply for an empty queue, and wait.
-          PERFORM pg_notify('postbox_queue', policy.consumer);
-          is_last := true;
-          EXIT;
-        ELSIF "postbox".queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
-          passes := passes - 1;
-
-          -- Go on with the lane's next event.
-          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
-          FROM "postbox".queue_lane l
-          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
-          is_unused := (this.due_at <= now()) IS TRUE;
-        ELSE
-          passes := passes - 1;
-          others := others || event.event_type;
-
-          -- A new cursor leaves the lanes of that type alone.
-          CLOSE due;
-          OPEN due;
-        END IF;
-      END LOOP;
-
-      IF runs > 0 THEN
-        INSERT INTO "postbox".queue_lease (
-          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, expires_at)
-        VALUES (
-          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial,
-          clock_timestamp() + policy.lease_ms * interval '1 ms');
-      END IF;
-    END;
-    EXIT WHEN is_last;
-  END LOOP;
-  CLOSE due;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (leased);
-
-  RETURN events;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_store(
-  consumer        text,
-  term            text,
-  messages        integer,
-  event_ids       uuid[],
-  lanes           uuid[],
-  states          text[],
-  errors          text[],
-  topics          text[],
-  event_types     text[],
-  aggregate_types text[],
-  aggregate_ids   text[],
-  aggregate_seqs  bigint[],
-  schema_versions integer[],
-  content_types   text[],
-  headers         json[],
-  payloads        bytea[],
-  digests         bigint[]
-)
-RETURNS integer
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  total     integer := cardinality(event_ids);
-  receiver  tid;
-  last_id   bigint;
-  fresh     uuid[];
-  is_repeat boolean[];                           -- for each event; null if all are fresh
-  this      uuid;
-BEGIN
-  -- The commit must be durable, because the broker forgets these messages after it.
-  IF current_setting('synchronous_commit') = 'off' THEN
-    PERFORM set_config('synchronous_commit', 'on', true);
-  END IF;
-
-  SELECT r.ctid, r.last_id INTO receiver, last_id
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer AND (term IS NULL OR r.term = term)
-  FOR UPDATE;
-  IF NOT FOUND THEN
-    RETURN NULL;
-  END IF;
-
-  -- A rename may have committed while this call waited for the lock.
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NOT NULL;
-  IF FOUND THEN
-    RETURN NULL;
-  END IF;
-
-  fresh := "postbox".queue_accept(consumer, event_ids, digests);
-
-  -- An event that was ignored is no duplicate if the consumer wants its type now.
-  IF cardinality(fresh) < total THEN
-    fresh := fresh || "postbox".queue_reconsider(consumer, ARRAY(
-      SELECT m.event_id
-      FROM unnest(event_ids, states, event_types) m (event_id, state, event_type)
-      JOIN "postbox".queue_consumer c ON c.consumer = consumer
-      WHERE m.state <> 'ignored' AND (
-        c.event_types IS NULL
-        OR c.event_types::jsonb @> to_jsonb(m.event_type)
-        OR (SELECT "postbox".queue_wants_all(consumer, true)))
-      EXCEPT
-      SELECT unnest(fresh)));
-
-    is_repeat := ARRAY(
-      SELECT event_ids[n] NOT IN (SELECT unnest(fresh))
-      FROM generate_series(1, total) n);
-  END IF;
-
-  -- The relay's heartbeats and unwanted dead letters are ignored whatever the consumer's types are.
-  IF 'ignored' = ANY (states) THEN
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, event_ids[n], left(event_types[n], 255)
-    FROM generate_series(1, total) n
-    WHERE states[n] = 'ignored'
-      AND is_repeat[n] IS NOT TRUE
-      AND event_types[n] <> 'postbox.heartbeat'
-      AND strpos(headers[n]::text, '"dead-attempts":') = 0
-    ON CONFLICT DO NOTHING;
-  END IF;
-
-  -- Subscripts cost less than an unnest() for each array. They take constant time only in a generic plan.
-  WITH stored AS (
-    INSERT INTO "postbox".queue AS e (
-      consumer, id, event_id, lane, state, is_raw,
-      error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
-      schema_version, content_type, headers, payload, digest)
-    SELECT
-      consumer, last_id + n, event_ids[n], lanes[n], replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
-      errors[n], topics[n], event_types[n], aggregate_types[n], aggregate_ids[n], aggregate_seqs[n],
-      schema_versions[n], content_types[n], headers[n], payloads[n], digests[n]
-    FROM generate_series(1, total) n
-    WHERE states[n] <> 'ignored' AND is_repeat[n] IS NOT TRUE
-    RETURNING e.lane, e.id, e.state)
-  -- The lanes are locked last, because workers skip or wait for them until the commit.
-  INSERT INTO "postbox".queue_lane AS l (consumer, lane, head)
-  SELECT consumer, s.lane, min(s.id)
-  FROM stored s
-  WHERE s.state IN ('new', 'dead')
-  GROUP BY s.lane
-  ORDER BY s.lane
-  ON CONFLICT ON CONSTRAINT queue_lane_pkey DO UPDATE
-  SET head = l.head
-  WHERE false;
-
-  last_id := last_id + total;
-
-  -- An early event enters its lane at once if no lower number is missing.
-  IF 'early' = ANY (states) THEN
-    FOR this IN
-      SELECT DISTINCT m.lane
-      FROM unnest(lanes, states) m (lane, state)
-      WHERE m.state = 'early'
-      ORDER BY 1
-    LOOP
-      last_id := last_id + "postbox".queue_promote(consumer, this, 0, last_id);
-    END LOOP;
-  END IF;
-
-  UPDATE "postbox".queue_receiver r
-  SET last_id = last_id,
-    received = r.received + cardinality(fresh),
-    duplicates = r.duplicates + messages - cardinality(fresh)
-  WHERE r.ctid = receiver;
-
-  PERFORM pg_notify('postbox_queue', consumer)
-  WHERE cardinality(fresh) > 0;
-
-  RETURN cardinality(fresh);
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_record(lease "postbox".queue_lease)
-RETURNS text
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  policy    "postbox".queue_consumer;
-  dead      text;                                -- the state that this consumer's dead events get
-  is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
-BEGIN
-  IF lease.state = 'released' THEN
-    RETURN NULL;
-  END IF;
-
-  SELECT c.* INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = lease.consumer;
-  dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
-
-  -- Only the first event of each lane gets the time, because the others wait behind it.
-  IF lease.state = 'deferred' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET retry_at = lease.retry_at,
-        error = coalesce(lease.error, 'the handler deferred the event'),
-        last_outcome = NULL
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run] AND e.id = lease.firsts[run];
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  -- Any event of the lease may have left writes, so none of them runs again by itself.
-  IF lease.state = 'ended' THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = dead,
-        attempts = e.attempts + 1,
-        last_outcome = NULL,
-        error = 'the handler ended its own transaction, so some of its writes may have stayed: '
-          || coalesce(lease.error, 'the worker stopped before the handler returned')
-          || '; hint: remove the commit or rollback, and check those writes before you retry the event'
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
-        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN 'failure';
-  END IF;
-
-  -- The culprit is unknown, so no attempt is used. Each event runs alone next time.
-  IF is_batch OR lease.state = 'abandoned' AND NOT lease.is_trial THEN
-    FOR run IN 1..cardinality(lease.lanes) LOOP
-      UPDATE "postbox".queue e
-      SET state = 'suspect', last_outcome = CASE WHEN lease.state = 'abandoned' AND NOT is_batch THEN lease.state END
-      WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[run]
-        AND e.id BETWEEN lease.firsts[run] AND lease.lasts[run]
-        AND e.state IN ('new', 'suspect');
-    END LOOP;
-    RETURN NULL;
-  END IF;
-
-  IF lease.state = 'unhandled' AND policy.event_types IS NOT NULL THEN
-    RETURN 'unhandled';
-  END IF;
-
-  -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
-  UPDATE "postbox".queue e
-  SET attempts = e.attempts + 1,
-    error = coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed'),
-    retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
-    state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
-    last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
-  WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
-  RETURN 'failure';
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_close(consumer text, leases tid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  lease     "postbox".queue_lease;
-  lanes     uuid[];
-  failures  integer;
-  unhandled "postbox".queue_lease[];
-  addresses tid[];
-
-  -- One element for each run of events that was applied.
-  runs       integer := 0;
-  run_leases uuid[];
-  run_times  timestamptz[];
-  run_lanes  uuid[];
-  run_firsts bigint[];
-  run_lasts  bigint[];
-BEGIN
-  IF cardinality(leases) = 0 THEN
-    RETURN;
-  END IF;
-
-  FOR lease IN
-    DELETE FROM "postbox".queue_lease s
-    WHERE s.ctid = ANY (leases)
-    RETURNING s.*
-  LOOP
-    lanes := lanes || lease.lanes;
-
-    IF lease.state = 'done' THEN
-      FOR run IN 1..cardinality(lease.lanes) LOOP
-        runs := runs + 1;
-        run_leases[runs] := lease.id;
-        run_times[runs] := lease.ended_at;
-        run_lanes[runs] := lease.lanes[run];
-        run_firsts[runs] := lease.firsts[run];
-        run_lasts[runs] := lease.lasts[run];
-      END LOOP;
-    ELSE
-      CASE "postbox".queue_record(lease)
-        WHEN 'failure' THEN failures := coalesce(failures, 0) + 1;
-        WHEN 'unhandled' THEN unhandled := unhandled || lease;
-        ELSE NULL;
-      END CASE;
-    END IF;
-  END LOOP;
-
-  IF runs > 0 THEN
-    -- The ORDER BY keeps the subquery apart, so each run is one range of the index, whatever the statistics say.
-    -- The lock follows a concurrent update. Only a later statement sees the row at its new address.
-    WITH applied AS (
-      SELECT n, e.ctid, e.event_id
-      FROM generate_series(1, runs) n
-      CROSS JOIN LATERAL (
-        SELECT e.ctid, e.event_id
-        FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.lane = run_lanes[n] AND e.id BETWEEN run_firsts[n] AND run_lasts[n]
-          AND e.state IN ('new', 'suspect')
-        ORDER BY e.id
-        FOR UPDATE) e),
-    recorded AS (
-      INSERT INTO "postbox".queue_applied (consumer, applied_at, lease, event_ids)
-      SELECT consumer, run_times[a.n], run_leases[a.n], array_agg(a.event_id)
-      FROM applied a
-      GROUP BY 2, 3)
-    SELECT array_agg(a.ctid) INTO addresses
-    FROM applied a;
-
-    DELETE FROM "postbox".queue e
-    WHERE e.ctid = ANY (addresses);
-  END IF;
-
-  -- The lanes are locked in sorted order, to avoid deadlocks.
-  IF cardinality(lanes) > 1 THEN
-    lanes := ARRAY(SELECT unnest(lanes) ORDER BY 1);
-  END IF;
-  PERFORM "postbox".queue_advance(consumer, lanes);
-
-  IF failures > 0 THEN
-    PERFORM "postbox".queue_count(consumer, failures, 0);
-  END IF;
-
-  IF unhandled IS NOT NULL THEN
-    FOREACH lease IN ARRAY unhandled LOOP
-      PERFORM "postbox".queue_pass_over(consumer, lease.lanes[1], lease.firsts[1], coalesce(lease.error, 'no handler'));
-    END LOOP;
-  END IF;
 END $body$;
 
 CREATE FUNCTION "postbox".queue_wait(consumer text, held text, due_from timestamptz)
@@ -5697,519 +1814,13 @@ BEGIN
   RETURN CASE WHEN next_at > now() THEN ceil(date_part('epoch', next_at - now()) * 1000) END;
 END $body$;
 
-CREATE FUNCTION "postbox".queue_serve(
-  consumer        text,
-  worker          uuid,
-  name            text,
-  concurrency     integer,
-  held            text,
-  max             integer,
-  batch           integer,
-  is_strict       boolean,
-  needs_heartbeat boolean,
-  OUT events      text,
-  OUT lease_ms    bigint,
-  OUT wait_ms     integer,
-  OUT seen_at     timestamptz,
-  OUT is_revised  boolean
-)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-SET lock_timeout = '5s'
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  stored   record;
-  policy   "postbox".queue_consumer;
-  due_from timestamptz;
-  ended    tid[];
-  heads    record;
-  leased   text[];
-BEGIN
-  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
-      USING ERRCODE = 'PB012';
-  END IF;
 
-  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.event_types::jsonb AS types,
-    EXISTS (SELECT FROM "postbox".queue_unhandled u WHERE u.consumer = consumer) AS has_unhandled
-  INTO stored
-  FROM "postbox".queue_consumer c
-  LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  IF needs_heartbeat AND stored.seen_at IS NULL THEN
-    RETURN;
-  END IF;
-
-  policy := stored.policy;
-  policy.refuses_commit := policy.refuses_commit OR is_strict;
-  lease_ms := policy.lease_ms;
-  seen_at := stored.seen_at;
-  is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
-
-  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
-  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
-    due_from := stored.due_from;
-    ended := ARRAY(
-      SELECT s.ctid
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
-      ORDER BY s.ended_at
-      FOR UPDATE SKIP LOCKED);
-
-    IF ended <> '{}' THEN
-      PERFORM "postbox".queue_close(consumer, ended);
-    END IF;
-  ELSE
-    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
-    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
-  END IF;
-
-  IF max > 0 AND NOT policy.is_paused THEN
-    IF batch = 1 AND (policy.event_types IS NULL OR stored.revision = policy.revision AND NOT stored.has_unhandled) THEN
-      heads := "postbox".queue_lease_heads(
-        policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
-      leased := heads.events;
-
-      IF cardinality(leased) < max AND NOT heads.has_more THEN
-        wait_ms := "postbox".queue_wait(consumer, held, due_from);
-      END IF;
-    END IF;
-
-    IF leased IS NULL THEN
-      leased := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
-
-      IF leased = '{}' THEN
-        wait_ms := "postbox".queue_wait(consumer, held, due_from);
-      END IF;
-    END IF;
-  END IF;
-
-  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
-  IF random() * 500 < coalesce(cardinality(leased), 0) + 1 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  events := concat('[', array_to_string(leased, ','), ']');
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_dispatch(
-  consumer    text,
-  worker      uuid,
-  name        text,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer
-)
-RETURNS text
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  RETURN ("postbox".queue_serve(consumer, worker, name, concurrency, held, max, batch, false, false)).events;
-END $body$;
-
-CREATE FUNCTION "postbox".queue_lease_heads(
-  policy       "postbox".queue_consumer,
-  worker       uuid,
-  types        jsonb,
-  max          integer,
-  due_from     timestamptz,
-  OUT events   text[],
-  OUT has_more boolean
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  addresses tid[];
-  lanes     uuid[];
-  heads     bigint[];
-  leases    uuid[];
-  ordinary  bigint;
-BEGIN
-  SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
-  INTO addresses, lanes, heads, leases
-  FROM (
-    SELECT l.ctid, l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-    ORDER BY l.due_at
-    LIMIT max
-    FOR NO KEY UPDATE SKIP LOCKED) due;
-
-  IF addresses IS NULL THEN
-    events := '{}';
-    has_more := false;
-    RETURN;
-  END IF;
-
-  -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
-  SELECT count(*), bool_or(e.has_next), array_agg(e.object)
-  INTO ordinary, has_more, events
-  FROM generate_series(1, cardinality(lanes)) n
-  CROSS JOIN LATERAL (
-    SELECT
-      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
-        AS object,
-      (SELECT true
-       FROM "postbox".queue later
-       WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
-       ORDER BY later.id
-       LIMIT 1) IS TRUE AS has_next
-    FROM "postbox".queue e,
-      LATERAL (
-        SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
-          e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
-          policy.refuses_commit AS refuses_commit) fields
-    WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
-      AND e.state IN ('new', 'suspect')
-      AND e.last_outcome IS DISTINCT FROM 'abandoned'
-      AND (types @> to_jsonb(e.event_type)) IS NOT FALSE
-      AND coalesce(octet_length(e.payload), 0) <= 16777216 / cardinality(lanes)
-    ORDER BY e.id
-    LIMIT 1) e;
-
-  IF ordinary < cardinality(lanes) THEN
-    events := NULL;
-    RETURN;
-  END IF;
-
-  INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, expires_at)
-  SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker, policy.refuses_commit,
-    clock_timestamp() + policy.lease_ms * interval '1 ms'
-  FROM generate_series(1, cardinality(lanes)) n;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (addresses);
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  addresses tid[];
-  removed   integer;
-BEGIN
-  -- The locks wait for a receiver that is adding to a lane, and the next statement has a new snapshot that shows those
-  -- events. That needs READ COMMITTED. The lanes are locked in the order of the array.
-  SELECT array_agg((
-    SELECT l.ctid
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.lane = this
-    FOR UPDATE))
-  INTO addresses
-  FROM unnest(lanes) this;
-
-  DELETE FROM "postbox".queue_lane l
-  WHERE l.ctid = ANY (addresses)
-    AND (
-      SELECT e.id
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT 1) IS NULL;
-  GET DIAGNOSTICS removed = ROW_COUNT;
-
-  IF removed < cardinality(lanes) THEN
-    UPDATE "postbox".queue_lane l
-    SET (head, due_at) = (
-      SELECT e.id, CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT 1)
-    WHERE l.ctid = ANY (addresses);
-  END IF;
-END $body$;
-
-CREATE OR REPLACE PROCEDURE "postbox".dispatch_leases(
-  consumer     text,
-  worker       text,
-  name         text,
-  concurrency  integer,
-  held         text,
-  max          integer,
-  batch        integer,
-  report       text,
-  INOUT events text DEFAULT NULL,
-  INOUT status text DEFAULT NULL
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb := coalesce(report, '{}');
-  lease    text;
-  is_lost  boolean;
-  lost     text[] := '{}';
-  drained  boolean;
-  served   record;
-  warnings json;
-
-  -- A worker that ends when the queue is empty would never have run for five minutes.
-  skips_downtime boolean := NOT given @> '{"until_empty": true}';
-BEGIN
-  IF given #> '{with_transaction,0}' IS NOT NULL THEN
-    FOREACH lease IN ARRAY ARRAY(SELECT jsonb_array_elements_text(given -> 'with_transaction')) LOOP
-      CALL "postbox".check_lease(lease, is_lost);
-      lost := CASE WHEN is_lost THEN lost || lease ELSE lost END;
-    END LOOP;
-  END IF;
-
-  -- The call's own transaction usually serves.
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  END IF;
-
-  LOOP
-    -- A completion must be durable before the aggregate's next event runs. All else can be repeated, as in dispatch().
-    IF given #> '{done,0}' IS NOT NULL THEN
-      PERFORM "postbox".queue_finish(worker::uuid, given -> 'done');
-    ELSE
-      SET LOCAL synchronous_commit = off;
-    END IF;
-
-    served := "postbox".queue_serve(
-      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
-    events := served.events;
-    EXIT WHEN events IS NOT NULL;
-
-    -- This is the worker's first call.
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    PERFORM "postbox".queue_skip_downtime(consumer);
-    COMMIT;
-    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    skips_downtime := false;
-  END LOOP;
-
-  IF given #> '{without_transaction,0}' IS NOT NULL THEN
-    SET LOCAL enable_seqscan = off;
-
-    lost := lost || ARRAY(
-      SELECT running.id
-      FROM jsonb_array_elements_text(given -> 'without_transaction') running (id)
-      WHERE consumer IS DISTINCT FROM (
-        SELECT s.consumer
-        FROM "postbox".queue_lease s
-        WHERE s.id = running.id::uuid AND s.state = 'open'));
-  END IF;
-
-  IF given -> 'until_empty' = 'true' THEN
-    drained := events = '[]' AND held::jsonb = '{}' AND "postbox".is_drained(consumer) AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_worker w
-      JOIN "postbox".queue_consumer c ON c.consumer = w.consumer AND c.event_types IS NOT NULL AND NOT c.is_paused
-      CROSS JOIN "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
-      WHERE w.consumer = consumer AND w.id = worker::uuid);
-  END IF;
-
-  -- A change to the declarations can make events return in this call, and its reply must say so.
-  IF served.is_revised OR now() - served.seen_at > interval '900 ms' AND date_bin('5 s', now(), 'epoch') > served.seen_at THEN
-    SELECT coalesce(json_agg(w), '[]') INTO warnings
-    FROM "postbox".queue_warnings(consumer, worker::uuid) w;
-  END IF;
-
-  -- The stored heartbeat can be 900 ms older than this call.
-  status := concat(
-    '{"lost":', array_to_json(lost),
-    ',"is_drained":', (drained IS TRUE)::text,
-    ',"lease_ms":', greatest(served.lease_ms, 3000) - 900,
-    ',"wait_ms":' || served.wait_ms::text,
-    ',"warnings":' || warnings::text, '}');
-  COMMIT;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
-RETURNS TABLE (
-  lease          uuid,
-  event_id       uuid,
-  event_type     text,
-  aggregate_type text,
-  aggregate_id   text,
-  aggregate_seq  bigint,
-  schema_version integer,
-  content_type   text,
-  headers        json,
-  payload        bytea,
-  topic          text,
-  attempts       integer,
-  received_at    timestamptz
-)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  policy  record;
-  this    record;                                -- the current lane
-  event   record;
-  room    integer := max;                        -- how many more events fit into the batch
-  bytes   bigint := 0;
-  runs    integer := 0;                          -- the number of lanes in the batch
-  lanes   uuid[];
-  firsts  bigint[];
-  lasts   bigint[];
-  types   jsonb;                                 -- see queue_types_of()
-  late    text[];                                -- see queue_returning()
-  passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
-      USING ERRCODE = 'PB010',
-      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
-  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c.lease_ms, c.is_paused, c.event_types INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
-  PERFORM set_config('synchronous_commit', 'off', true);
-
-  PERFORM "postbox".queue_settle(consumer);
-
-  IF random() < 0.01 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  IF policy.is_paused OR "postbox".queue_is_copy() THEN
-    RETURN;
-  END IF;
-
-  IF policy.event_types IS NOT NULL THEN
-    types := "postbox".queue_types_of(consumer, NULL);
-    late := ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL));
-  END IF;
-
-  IF late <> '{}' THEN
-    PERFORM "postbox".queue_return(consumer, late, max);
-  END IF;
-
-  OPEN due;
-  WHILE room > 0 AND passes > 0 LOOP
-    FETCH due INTO this;
-    EXIT WHEN NOT FOUND;
-    passed := NULL;
-
-    IF late <> '{}' THEN
-      PERFORM "postbox".queue_return_lane(consumer, this.lane, late);
-      this.head := 0;
-    END IF;
-
-    FOR event IN
-      SELECT e.*
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT room
-    LOOP
-      EXIT WHEN event.state = 'dead';
-
-      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
-        passed := event.id;
-        EXIT;
-      END IF;
-
-      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB.
-      bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216) THEN
-        room := 0;
-        EXIT;
-      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
-        runs := runs + 1;
-        lanes[runs] := this.lane;
-        firsts[runs] := event.id;
-        lease := coalesce(lease, gen_random_uuid());
-      END IF;
-      lasts[runs] := event.id;
-
-      event_id := event.event_id;
-      event_type := event.event_type;
-      aggregate_type := event.aggregate_type;
-      aggregate_id := event.aggregate_id;
-      aggregate_seq := event.aggregate_seq;
-      schema_version := event.schema_version;
-      content_type := event.content_type;
-      headers := event.headers;
-      payload := event.payload;
-      topic := event.topic;
-      attempts := event.attempts;
-      received_at := event.received_at;
-      RETURN NEXT;
-
-      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-      EXIT WHEN room = 0;
-    END LOOP;
-
-    IF this.lane = lanes[runs] THEN
-      UPDATE "postbox".queue_lane l
-      SET due_at = NULL
-      WHERE l.consumer = consumer AND l.lane = this.lane;
-    ELSIF passed IS NOT NULL THEN
-      passes := passes - 1;
-
-      -- Only a new cursor sees the lane's next event.
-      IF "postbox".queue_pass_over(consumer, this.lane, passed, NULL) THEN
-        CLOSE due;
-        OPEN due;
-      END IF;
-    ELSIF room > 0 THEN
-      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
-    END IF;
-  END LOOP;
-  CLOSE due;
-
-  IF runs > 0 THEN
-    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, clock_timestamp() + policy.lease_ms * interval '1 ms');
-  END IF;
-END $body$;
-
--- A role that can read or change the table `queue` can do the same with the new table, and can call the new functions.
+-- A role that can read or change the table `queue` can do the same with the new table.
 DO $body$
 DECLARE
   queue     regclass := pg_typeof(NULL::"postbox".queue)::text;
   unhandled regclass := pg_typeof(NULL::"postbox".queue_unhandled)::text;
   granted   record;
-  routine   regprocedure;
 BEGIN
   FOR granted IN
     SELECT DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role,
@@ -6218,21 +1829,6 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
   LOOP
     EXECUTE format('GRANT %s ON %s TO %s', granted.privileges, unhandled, granted.role);
-
-    FOR routine IN
-      SELECT p.oid
-      FROM pg_catalog.pg_proc p
-      JOIN pg_catalog.pg_class c ON c.relnamespace = p.pronamespace
-      WHERE c.oid = queue
-        AND p.proname IN (
-          'queue_parse_options', 'queue_prepare_worker', 'queue_wants_all', 'queue_types_of', 'set_consumer',
-          'queue_lock_counter', 'queue_note_unhandled', 'queue_skip_downtime', 'queue_pass_over', 'queue_returning',
-          'queue_return_lane', 'queue_return', 'queue_find_aside', 'queue_quote', 'queue_warnings', 'queue_first_declared',
-          'queue_had_applied', 'queue_has_joined_late', 'queue_mistakes', 'queue_serve', 'queue_wait', 'queue_lease_heads')
-        AND p.proacl IS NOT NULL
-    LOOP
-      EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', routine, granted.role);
-    END LOOP;
   END LOOP;
 END $body$;
 $step$;
@@ -6271,63 +1867,8 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 ELSE
 EXECUTE $step$
 -- compatible-from: 7
--- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
--- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. A busy lane's cost stays flat beside an open snapshot, and a stream records an
--- ignored event once. An event keeps its recent failures, and who has discarded it. The routines in removed.sql become stubs.
-
--- The view comes before its table, because its readers lock them in that order.
-CREATE OR REPLACE VIEW "postbox".queue_event AS
-WITH done_runs AS MATERIALIZED (
-  SELECT
-    array_agg(r.lane) AS lanes,
-    jsonb_object_agg(r.lane || s.consumer,
-      jsonb_build_object('first', r.first, 'last', r.last, 'ended_at', s.ended_at)) AS by_lane
-  FROM "postbox".queue_lease s, unnest(s.lanes, s.firsts, s.lasts) r (lane, first, last)
-  WHERE s.state = 'done')
-SELECT
-  e.consumer,
-  e.lane,
-  e.id,
-  e.event_id,
-  e.event_type,
-  e.aggregate_type,
-  e.aggregate_id,
-  e.aggregate_seq,
-  e.schema_version,
-  e.content_type,
-  e.headers,
-  e.payload,
-  e.topic,
-  e.received_at,
-  e.attempts,
-  e.retry_at,
-  e.error,
-  done.applied_at,
-  CASE
-    WHEN e.state IN ('dead', 'skipped') THEN 'dead'
-    WHEN e.state IN ('early', 'discarded') THEN e.state
-    WHEN e.state = 'reread' THEN 'pending'
-    WHEN e.state = 'aside' AND e.retry_at IS NULL THEN 'ignored'
-    WHEN done.applied_at IS NOT NULL THEN 'applied'
-    WHEN e.retry_at IS NOT NULL THEN 'retry'
-    WHEN (e.consumer, e.lane) IN (
-      SELECT unnest(array_agg(l.consumer)), unnest(array_agg(l.lane))
-      FROM "postbox".queue_lane l
-      WHERE l.due_at > (SELECT clock_timestamp())
-    ) THEN 'waiting'
-    ELSE 'pending'
-  END AS state
-FROM "postbox".queue e
--- An applied event stays in the table until queue_close() deletes it. Until then, only its lease shows the outcome.
-CROSS JOIN LATERAL (
-  SELECT CASE WHEN e.lane IN (SELECT unnest(d.lanes) FROM done_runs d) THEN (
-    SELECT (run ->> 'ended_at')::timestamptz
-    FROM jsonb_extract_path((SELECT d.by_lane FROM done_runs d), e.lane || e.consumer) run
-    WHERE e.id BETWEEN (run -> 'first')::bigint AND (run -> 'last')::bigint)
-  END
-) done (applied_at);
+-- checksum: 2f101f62f0c556d7
+-- New types, new consumers, rates, and an event's recent failures.
 
 ALTER TABLE "postbox".queue_consumer
   ADD COLUMN is_new         boolean NOT NULL DEFAULT false,
@@ -6360,8 +1901,6 @@ ALTER TABLE "postbox".queue
 CREATE INDEX queue_past ON "postbox".queue (consumer, event_id)
 WHERE last_outcome = 'past';
 
--- One row for each type whose latest attempts have all failed; see outages.sql. A transaction locks the consumer's row in
--- queue_counter before it changes these rows.
 CREATE TABLE "postbox".queue_outage (
   consumer   text COLLATE "C" NOT NULL,
   event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
@@ -6409,80 +1948,6 @@ COMMENT ON TABLE "postbox".queue_type IS
 COMMENT ON TABLE "postbox".queue_future IS
   'postbox: the last hour''s events of new types, for consumers that do not exist yet.';
 
-CREATE OR REPLACE PROCEDURE "postbox".dispatch(
-  consumer     text,
-  worker       text,
-  name         text,
-  concurrency  integer,
-  held         text,
-  max          integer,
-  batch        integer,
-  INOUT events text DEFAULT NULL
-)
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  RAISE EXCEPTION 'dispatch was removed in postbox 0.7.0; hint: upgrade the library, and '
-    'see "Upgrading from 0.6.0" in the changelog'
-    USING ERRCODE = 'PB012';
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_dispatch(
-  consumer    text,
-  worker      uuid,
-  name        text,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer
-)
-RETURNS text
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  RAISE EXCEPTION 'queue_dispatch was removed in postbox 0.7.0; hint: upgrade the library, and '
-    'see "Upgrading from 0.6.0" in the changelog'
-    USING ERRCODE = 'PB012';
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_enqueue(
-  consumer        text,
-  term            text,
-  messages        integer,
-  event_ids       uuid[],
-  lanes           uuid[],
-  states          text[],
-  errors          text[],
-  topics          text[],
-  event_types     text[],
-  aggregate_types text[],
-  aggregate_ids   text[],
-  aggregate_seqs  bigint[],
-  schema_versions integer[],
-  content_types   text[],
-  headers         json[],
-  payloads        bytea[]
-)
-RETURNS integer
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  RAISE EXCEPTION 'queue_enqueue was removed in postbox 0.7.0; hint: upgrade this relay, and '
-    'see "Upgrading from 0.6.0" in the changelog'
-    USING ERRCODE = 'PB012';
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_had_applied(consumer text, moment timestamptz)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $body$
-BEGIN
-  RETURN false;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_has_joined_late(consumer text)
-RETURNS boolean
-LANGUAGE plpgsql STABLE
-AS $body$
-BEGIN
-  RETURN false;
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_outbox_faults(OUT lacks_relay boolean, OUT lacks_commit_order boolean)
 LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp
@@ -6530,6 +1995,8 @@ EXCEPTION
   WHEN insufficient_privilege OR undefined_table OR undefined_column THEN
     RETURN;
 END $body$;
+GRANT EXECUTE ON FUNCTION "postbox".queue_outbox_faults() TO PUBLIC;
+
 CREATE FUNCTION "postbox".queue_wants(consumer text, event_type text)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
@@ -6544,6 +2011,7 @@ BEGIN
       OR (nullif(c.event_types, '[]')::jsonb @> to_jsonb(event_type)) IS NOT FALSE
       OR "postbox".queue_wants_all(consumer, true)));
 END $body$;
+
 CREATE FUNCTION "postbox".queue_is_new_type(event_type text)
 RETURNS boolean
 LANGUAGE sql STABLE
@@ -6553,6 +2021,7 @@ AS $body$
     FROM "postbox".queue_type t
     WHERE t.event_type = $1 AND t.first_at > now() - interval '1 hour')
 $body$;
+
 CREATE FUNCTION "postbox".queue_note_kept(consumer text, types text[])
 RETURNS void
 LANGUAGE plpgsql
@@ -6568,61 +2037,7 @@ BEGIN
   SET aside_at = now()
   WHERE u.aside_at IS NULL;
 END $body$;
-CREATE FUNCTION "postbox".queue_drop_kept(consumer text)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  events_max CONSTANT integer := 5000;
 
-  -- A variable would otherwise take the collation of the argument, and not that of the index.
-  this    text COLLATE "default";
-  dropped uuid[];
-BEGIN
-  FOR this IN
-    SELECT u.event_type
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer
-      AND u.aside_at IS NOT NULL
-      AND NOT "postbox".queue_is_new_type(u.event_type)
-      AND NOT "postbox".queue_wants(u.consumer, u.event_type)
-  LOOP
-    PERFORM "postbox".queue_lock_counter(consumer);
-
-    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
-    WITH deleted AS (
-      DELETE FROM "postbox".queue
-      WHERE ctid = ANY (ARRAY(
-        SELECT e.ctid
-        FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this AND e.retry_at IS NULL
-        ORDER BY e.event_type
-        LIMIT events_max
-        FOR UPDATE SKIP LOCKED))
-      RETURNING event_id)
-    SELECT coalesce(array_agg(d.event_id), '{}') INTO dropped
-    FROM deleted d;
-
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, unnest(dropped), this
-    ON CONFLICT DO NOTHING;
-
-    PERFORM "postbox".queue_count(consumer, 0, cardinality(dropped));
-
-    DELETE FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.event_type = this AND (
-      SELECT e.id
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
-      ORDER BY e.event_type
-      LIMIT 1) IS NULL;
-  END LOOP;
-END $body$;
 CREATE FUNCTION "postbox".queue_latest_option(consumer text, key text)
 RETURNS jsonb
 LANGUAGE sql STABLE
@@ -6633,62 +2048,7 @@ AS $body$
   ORDER BY d.declared_us DESC
   LIMIT 1
 $body$;
-CREATE FUNCTION "postbox".queue_open_lanes(consumer text, lanes uuid[], heads bigint[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  lowered integer[];
-  this    integer;
-BEGIN
-  -- A lane's newest version usually has the highest head.
-  WITH locked AS MATERIALIZED (
-    SELECT n, (
-      SELECT l.head
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = consumer AND l.lane = lanes[n]
-      ORDER BY l.head DESC
-      LIMIT 1
-      FOR UPDATE) AS head
-    FROM generate_series(1, cardinality(lanes)) n),
-  added AS (
-    INSERT INTO "postbox".queue_lane (consumer, lane, head)
-    SELECT consumer, lanes[k.n], heads[k.n]
-    FROM locked k
-    WHERE k.head IS NULL)
-  SELECT array_agg(k.n) INTO lowered
-  FROM locked k
-  WHERE heads[k.n] < k.head;
 
-  FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
-    UPDATE "postbox".queue_lane l
-    SET head = heads[this], due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
-    WHERE l.consumer = consumer AND l.lane = lanes[this];
-  END LOOP;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_append(consumer text, lane uuid, id bigint)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET plan_cache_mode = force_generic_plan
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  new_id bigint;
-BEGIN
-  UPDATE "postbox".queue_receiver r
-  SET last_id = r.last_id + 1
-  WHERE r.consumer = consumer
-  RETURNING r.last_id INTO STRICT new_id;
-
-  UPDATE "postbox".queue e
-  SET id = new_id, state = 'suspect', attempts = 0, retry_at = NULL
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-
-  PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[new_id]);
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_promote(consumer text, lane uuid, through bigint, last_id bigint)
 RETURNS integer
 LANGUAGE plpgsql
@@ -6752,48 +2112,7 @@ BEGIN
 
   RETURN moved;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  addresses tid[];
-  removed   integer;
-BEGIN
-  -- The locks wait for a receiver that is adding to a lane, and the next statement has a new snapshot that shows those
-  -- events. That needs READ COMMITTED. The lanes are locked in the order of the array.
-  SELECT array_agg((
-    SELECT l.ctid
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.lane = this
-    ORDER BY l.head DESC
-    LIMIT 1
-    FOR UPDATE))
-  INTO addresses
-  FROM unnest(lanes) this;
 
-  DELETE FROM "postbox".queue_lane l
-  WHERE l.ctid = ANY (addresses)
-    AND (
-      SELECT e.id
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT 1) IS NULL;
-  GET DIAGNOSTICS removed = ROW_COUNT;
-
-  IF removed < cardinality(lanes) THEN
-    UPDATE "postbox".queue_lane l
-    SET (head, due_at) = (
-      SELECT e.id, CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT 1)
-    WHERE l.ctid = ANY (addresses);
-  END IF;
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_note_unhandled(
   consumer    text,
   event_type  text,
@@ -6843,104 +2162,7 @@ BEGIN
 
   RETURN FOUND;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_pass_over(consumer text, lane uuid, id bigint, report text)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  event       record;
-  listed      jsonb;
-  takers      record;
-  may_wait    boolean;
-  steps_aside boolean := false;
-  rests       boolean;
-  version     text;
-BEGIN
-  SELECT e.ctid, e.event_id, e.event_type, e.schema_version INTO event
-  FROM "postbox".queue e
-  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  IF NOT FOUND THEN
-    RETURN true;
-  END IF;
-
-  takers := "postbox".queue_find_takers(consumer, event.event_type, event.schema_version);
-
-  IF takers.has_taker AND report IS NULL THEN
-    RETURN false;
-  END IF;
-
-  IF NOT "postbox".queue_wants(consumer, event.event_type) THEN
-    IF "postbox".queue_is_new_type(event.event_type) THEN
-      UPDATE "postbox".queue e
-      SET state = 'aside', retry_at = NULL, last_outcome = NULL, error = 'its type is new, so it is kept for a handler'
-      WHERE e.ctid = event.ctid;
-
-      PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
-      PERFORM "postbox".queue_note_kept(consumer, ARRAY[event.event_type]);
-      RETURN true;
-    END IF;
-
-    DELETE FROM "postbox".queue e
-    WHERE e.ctid = event.ctid;
-
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    VALUES (consumer, event.event_id, left(event.event_type, 255))
-    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
-    SET ignored_at = now();
-
-    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
-    PERFORM "postbox".queue_count(consumer, 0, 1);
-    RETURN true;
-  END IF;
-
-  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
-  IF NOT takers.has_handler AND length(event.event_type) BETWEEN 1 AND 255 THEN
-    SELECT nullif(c.event_types, '[]') INTO listed
-    FROM "postbox".queue_consumer c
-    WHERE c.consumer = consumer;
-
-    -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
-    may_wait := (listed @> to_jsonb(event.event_type)) IS NOT FALSE OR "postbox".queue_wants_all(consumer, false);
-    steps_aside := "postbox".queue_note_unhandled(
-      consumer, event.event_type, lane, id, report IS NOT NULL OR takers.gets_type, may_wait);
-  END IF;
-
-  -- The view queue_event shows both states as `retry`, and the time tells them apart.
-  UPDATE "postbox".queue e
-  SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
-    retry_at = CASE WHEN steps_aside THEN '9999-06-01' ELSE now() END,
-    last_outcome = 'unhandled',
-    error = CASE
-      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
-      WHEN report IS NOT NULL THEN report
-      WHEN takers.has_handler THEN format('no running worker has a handler for version %s of this type', event.schema_version)
-      ELSE 'no running worker has a handler for this type'
-    END
-  WHERE e.ctid = event.ctid;
-
-  IF steps_aside THEN
-    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
-    RETURN true;
-  END IF;
-
-  version := event.schema_version || ' ' || event.event_type;
-  rests := "postbox".queue_may_rest(consumer, event.event_type, event.schema_version) AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.event_type = event.event_type AND u.lane = lane AND u.id = id
-      AND NOT takers.has_handler);
-
-  UPDATE "postbox".queue_lane l
-  SET head = id,
-    due_at = CASE
-      WHEN rests THEN timestamptz '9000-01-01 UTC' + (hashtextextended(version, 0) & 17592186044415) * interval '1 us'
-      ELSE now() + interval '5 s'
-    END
-  WHERE l.consumer = consumer AND l.lane = lane;
-  RETURN true;
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_returning(consumer text, types jsonb, started_at timestamptz)
 RETURNS SETOF text
 LANGUAGE sql STABLE
@@ -6952,42 +2174,7 @@ AS $body$
     AND ($2 IS NOT NULL OR "postbox".queue_wants($1, u.event_type))
     AND (NOT u.is_reported OR u.aside_at < $3)
 $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_return_lane(consumer text, lane uuid, types text[])
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  first_id bigint;
-  has_late boolean;
-BEGIN
-  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
-  WITH returned AS (
-    UPDATE "postbox".queue e
-    SET state = CASE e.last_outcome WHEN 'overtaken' THEN 'skipped' ELSE 'suspect' END,
-      retry_at = NULL,
-      last_outcome = nullif(e.last_outcome, 'unhandled'),
-      error = CASE e.last_outcome
-        WHEN 'overtaken' THEN 'the event is late, because its aggregate moved on while it had no handler; hint: retry it if '
-          || 'the handler accepts that order, and discard it otherwise'
-      END
-    WHERE e.consumer = consumer AND e.lane = lane AND concat(e.state) = 'aside' AND e.event_type = ANY (types)
-    RETURNING e.id, e.state)
-  SELECT min(r.id) FILTER (WHERE r.state = 'suspect'), bool_or(r.state = 'skipped') INTO first_id, has_late
-  FROM returned r;
 
-  IF first_id IS NOT NULL THEN
-    PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[first_id]);
-  END IF;
-
-  IF has_late THEN
-    INSERT INTO "postbox".queue_counter AS c (consumer, late_at)
-    VALUES (consumer, now())
-    ON CONFLICT ON CONSTRAINT queue_counter_pkey DO UPDATE
-    SET late_at = now()
-    WHERE c.late_at IS DISTINCT FROM now();
-  END IF;
-END $body$;
 CREATE FUNCTION "postbox".queue_policy(consumer text, worker uuid)
 RETURNS "postbox".queue_consumer
 LANGUAGE sql STABLE
@@ -6997,35 +2184,7 @@ AS $body$
   LEFT JOIN "postbox".queue_declaration d ON d.consumer = $1 AND d.declarer = $2
   WHERE c.consumer = $1
 $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_predict_death(lease uuid, outcome text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  address tid;
-  is_dead boolean;
-BEGIN
-  -- This waits for a commit that is still in flight, and may apply the events.
-  address := "postbox".queue_seize(lease);
 
-  SELECT CASE
-    WHEN outcome = 'ended' OR s.state = 'started' THEN true
-    WHEN outcome = 'deferred' THEN false
-    WHEN cardinality(s.lanes) > 1 OR s.firsts[1] < s.lasts[1] THEN false
-    WHEN outcome = 'unhandled' AND c.event_types IS NOT NULL THEN false
-    WHEN outcome = 'dead' THEN true
-    ELSE c.attempts_max <= (
-      SELECT e.attempts + 1
-      FROM "postbox".queue e
-      WHERE e.consumer = s.consumer AND e.lane = s.lanes[1] AND e.id = s.firsts[1])
-  END INTO is_dead
-  FROM "postbox".queue_lease s
-  CROSS JOIN "postbox".queue_policy(s.consumer, s.worker) c
-  WHERE s.ctid = address;
-
-  RETURN is_dead IS TRUE;
-END $body$;
 CREATE FUNCTION "postbox".queue_terminate(holder xid)
 RETURNS void
 LANGUAGE plpgsql
@@ -7046,28 +2205,7 @@ BEGIN
 EXCEPTION WHEN insufficient_privilege THEN
   RETURN;
 END $body$;
-CREATE FUNCTION "postbox".queue_frozen(consumer text, margin interval)
-RETURNS TABLE (worker text, holder xid)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  frozen record;
-BEGIN
-  FOR frozen IN
-    SELECT w.id, w.name
-    FROM "postbox".queue_worker w
-    JOIN "postbox".queue_consumer c ON c.consumer = consumer
-    WHERE w.consumer = consumer
-      AND w.seen_at < now() - margin
-        - (w.timeout_ms + greatest(c.lease_ms, 3000) * CASE w.timeout_ms WHEN 0 THEN 12 ELSE 1 END) * interval '1 ms'
-  LOOP
-    RETURN QUERY
-    SELECT frozen.name, s.xmax
-    FROM "postbox".queue_lease s
-    WHERE s.consumer = consumer AND s.worker = frozen.id AND concat(s.state) = 'open';
-  END LOOP;
-END $body$;
+
 CREATE FUNCTION "postbox".queue_note_refusal(lease uuid)
 RETURNS void
 LANGUAGE plpgsql
@@ -7095,6 +2233,7 @@ BEGIN
     AND NOT coalesce(w.refused, '[]') @> version
     AND jsonb_array_length(coalesce(w.refused, '[]')) < 1000;
 END $body$;
+
 CREATE FUNCTION "postbox".queue_find_takers(
   consumer        text,
   event_type      text,
@@ -7117,58 +2256,14 @@ BEGIN
     AND w.seen_at > now() - interval '15 s'
     AND (w.event_types::jsonb @> to_jsonb(event_type)) IS NOT FALSE;
 END $body$;
-CREATE FUNCTION "postbox".queue_may_rest(consumer text, event_type text, schema_version integer)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  takers record := "postbox".queue_find_takers(consumer, event_type, schema_version);
-BEGIN
-  IF event_type IS NULL OR takers.has_taker OR NOT "postbox".queue_wants(consumer, event_type) THEN
-    RETURN false;
-  END IF;
 
-  RETURN takers.has_handler OR EXISTS (
-    SELECT
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.event_type = event_type AND u.since > now() - interval '5 minutes' AND (
-      SELECT e.state = 'suspect' AND e.last_outcome = 'unhandled'
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = u.lane AND e.id = u.id));
-END $body$;
-CREATE FUNCTION "postbox".queue_resting(consumer text)
-RETURNS TABLE (rests_at timestamptz, event_type text, schema_version integer)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  this record;
-BEGIN
-  rests_at := '8999-01-01';
-
-  LOOP
-    SELECT l.due_at, l.lane, l.head INTO this
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at > rests_at AND l.due_at < 'infinity'
-    ORDER BY l.due_at
-    LIMIT 1;
-    EXIT WHEN NOT FOUND;
-
-    SELECT e.event_type, e.schema_version INTO event_type, schema_version
-    FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.lane = this.lane AND e.id = this.head;
-
-    rests_at := this.due_at;
-    RETURN NEXT;
-  END LOOP;
-END $body$;
 CREATE FUNCTION "postbox".queue_interval_us(rate text)
 RETURNS double precision
 LANGUAGE sql IMMUTABLE
 AS $body$
   SELECT CASE right($1, 1) WHEN 's' THEN 1e6 WHEN 'm' THEN 60e6 ELSE 3600e6 END::float8 / split_part($1, '/', 1)::integer
 $body$;
+
 CREATE FUNCTION "postbox".queue_allowance(consumer text, rate text, OUT events integer, OUT wait_ms integer)
 LANGUAGE plpgsql
 AS $body$
@@ -7202,6 +2297,7 @@ BEGIN
   events := floor(unused_us / interval_us);
   wait_ms := least(greatest(ceil(((events + 1) * interval_us - unused_us) / 1000), 10), 1000);
 END $body$;
+
 CREATE FUNCTION "postbox".queue_spend(consumer text, rate text, events integer)
 RETURNS void
 LANGUAGE plpgsql
@@ -7215,6 +2311,7 @@ BEGIN
   SET paced_us = floor(now_us - least(abs(now_us - c.paced_us), interval_us + 150000) + events * interval_us)
   WHERE c.consumer = consumer AND events > 0;
 END $body$;
+
 CREATE FUNCTION "postbox".queue_postpone(lease uuid, event text, seconds double precision)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -7241,91 +2338,7 @@ BEGIN
 
   RETURN false;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".finish_lease(lease text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-AS $body$
-DECLARE
-  address   tid := nullif(current_setting('postbox.lease_row', true), '');
-  guard     refcursor := 'postbox_handler';
-  at_commit boolean := current_setting('postbox.finishes_at_commit', true) IS NOT DISTINCT FROM 'on';
-  is_intact boolean;
-  refuses   boolean;
-  path      text;
-BEGIN
-  -- The setting lasts for one transaction, so it is missing if the handler has committed or rolled back.
-  IF address IS NULL THEN
-    SELECT s.ctid INTO address
-    FROM "postbox".queue_lease s
-    WHERE s.id = lease::uuid AND s.state = 'started'
-    FOR UPDATE;
 
-    -- RESET ALL also removes the setting.
-    IF NOT FOUND AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
-      SELECT s.ctid INTO address
-      FROM "postbox".queue_lease s
-      WHERE s.id = lease::uuid AND s.started_by = pg_current_xact_id();
-    END IF;
-  ELSIF current_setting('postbox.lease_done', true) = lease
-    AND current_setting('search_path') = current_setting('postbox.search_path')
-    AND clock_timestamp() < now() + interval '100 ms'
-    AND NOT at_commit
-  THEN
-    -- A slower handler needs a new ended_at, because the next dispatch_leases() looks only for leases that have just ended.
-    CLOSE guard;
-    RETURN true;
-  ELSIF current_setting('transaction_read_only') = 'on' AND NOT at_commit THEN
-    PERFORM "postbox".queue_finish_at_commit(lease);
-    RETURN true;
-  ELSIF current_setting('search_path') <> current_setting('postbox.search_path', true) THEN
-    -- The session gets its own path back. Deferred triggers still need the handler's.
-    path := current_setting('search_path');
-    PERFORM set_config('search_path', current_setting('postbox.search_path'), false);
-    PERFORM set_config('search_path', path, true);
-  END IF;
-
-  UPDATE "postbox".queue_lease s
-  SET state = 'done', ended_at = clock_timestamp()
-  WHERE s.ctid = address AND s.id = lease::uuid
-  RETURNING s.started_by = pg_current_xact_id(), s.refuses_commit INTO is_intact, refuses;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'the transaction ended before the handler returned'
-      USING ERRCODE = 'PB014',
-      HINT = 'A handler must not commit or roll back. To undo its writes, let it fail.';
-  END IF;
-
-  IF refuses AND is_intact AND NOT at_commit THEN
-    CLOSE guard;
-  END IF;
-  RETURN is_intact;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_seize(lease uuid)
-RETURNS tid
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET lock_timeout = '1s'
-AS $body$
-DECLARE
-  address tid;
-BEGIN
-  FOR try IN 1..3 LOOP
-    BEGIN
-      SELECT s.ctid INTO address
-      FROM "postbox".queue_lease s
-      WHERE s.id = lease AND s.state = 'open' OR s.id = lease AND s.state = 'started'
-      FOR UPDATE;
-      RETURN address;
-    EXCEPTION WHEN lock_not_available THEN
-      PERFORM "postbox".queue_terminate(s.xmax)
-      FROM "postbox".queue_lease s
-      WHERE s.id = lease AND s.state = 'open' OR s.id = lease AND s.state = 'started';
-    END;
-  END LOOP;
-
-  RAISE EXCEPTION 'another transaction still holds lease %', lease
-    USING ERRCODE = 'lock_not_available';
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
 RETURNS timestamptz
 LANGUAGE plpgsql
@@ -7383,6 +2396,7 @@ BEGIN
   PERFORM "postbox".queue_wake(consumer);
   RETURN due_from;
 END $body$;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_settle(consumer text)
 RETURNS void
 LANGUAGE plpgsql
@@ -7391,6 +2405,7 @@ BEGIN
   PERFORM "postbox".queue_sweep(consumer, NULL, NULL);
   PERFORM "postbox".queue_wake(consumer);
 END $body$;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_timeout_hint(lease uuid, code text)
 RETURNS text
 LANGUAGE sql
@@ -7408,6 +2423,7 @@ AS $body$
     OR t.code = $2 AND current_setting(t.setting, true) <> '0'
   LIMIT 1
 $body$;
+
 CREATE FUNCTION "postbox".declare_worker(consumer text, options text)
 RETURNS void
 LANGUAGE plpgsql
@@ -7420,6 +2436,7 @@ BEGIN
 
   PERFORM "postbox".declare_consumer(consumer, options);
 END $body$;
+
 
 -- The types that the consumers know are old.
 INSERT INTO "postbox".queue_type (event_type, first_at)
@@ -7464,7 +2481,7 @@ SET (attempts_max, backoff_ms, backoff_max_ms, dead_blocks) = (
 FROM reset r
 WHERE r.consumer = c.consumer;
 
--- The roles that use the queue get the new tables, and also the new functions on a server that withholds those.
+-- The roles that use the queue get the new tables.
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::"postbox".queue)::text;
@@ -7480,23 +2497,6 @@ BEGIN
   LOOP
     EXECUTE format('GRANT %s ON %s TO %s', granted.privileges, tables, granted.role);
   END LOOP;
-
-  FOR granted IN
-    SELECT added.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
-    FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proname IN (
-      'declare_worker', 'queue_wants', 'queue_is_new_type', 'queue_note_kept', 'queue_drop_kept', 'queue_inherit',
-      'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
-      'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
-      'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
-      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages',
-      'queue_open_lanes')
-    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
-    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
-    WHERE c.oid = queue AND added.proacl IS NOT NULL
-  LOOP
-    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', granted.routine, granted.role);
-  END LOOP;
 END $body$;
 $step$;
 END IF;
@@ -7509,9 +2509,11 @@ IF ARRAY[
   'column queue_consumer.paused_until', 'column queue_consumer.pause_reason', 'column queue_consumer.is_ordered',
   'column queue_consumer.regroup_from', 'column queue_consumer.split_into', 'column queue_worker.delivered_at',
   'column queue_type.consumers', 'column queue_future.published_at', 'column queue_lease.is_repeat',
-  'column queue.published_at', 'column queue.is_backfill', 'column queue.is_repeat',
-  'column queue.aggregate_lane', 'column queue_counter.first_applied_at', 'column queue_counter.caught_up_us',
-  'column queue_unhandled.inherit_through', 'column queue_unhandled.inherited_lane', 'column queue_unhandled.inherited_id'
+  'column queue_lease.time_limit_ms', 'column queue.published_at', 'column queue.is_backfill',
+  'column queue.is_repeat', 'column queue.aggregate_lane', 'column queue.reason',
+  'column queue_lane.state', 'column queue_lane.missing_type', 'column queue_lane.missing_version',
+  'column queue_counter.first_applied_at', 'column queue_counter.caught_up_us', 'column queue_unhandled.inherit_through',
+  'column queue_unhandled.inherited_lane', 'column queue_unhandled.inherited_id'
 ] <@ ARRAY(
 SELECT 'column ' || c.relname || '.' || a.attname
 FROM pg_class c
@@ -7525,10 +2527,10 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
--- compatible-from: 7
+-- compatible-from: 10
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
--- rebuilt. A run until empty waits for the stream.
+-- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name.
 
 -- Each worker's call reads this table first, so it waits here before it has locked another.
 ALTER TABLE "postbox".queue_consumer
@@ -7550,13 +2552,25 @@ ALTER TABLE "postbox".queue_future
 CREATE INDEX queue_future_lane ON "postbox".queue_future (event_type, lane, id);
 
 ALTER TABLE "postbox".queue_lease
-  ADD COLUMN is_repeat boolean NOT NULL DEFAULT false;
+  ADD COLUMN is_repeat     boolean NOT NULL DEFAULT false,
+  ADD COLUMN time_limit_ms bigint;
 
 ALTER TABLE "postbox".queue
   ADD COLUMN published_at   timestamptz,
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT false,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT false,
-  ADD COLUMN aggregate_lane uuid;
+  ADD COLUMN aggregate_lane uuid,
+  ADD COLUMN reason         text;
+
+ALTER TABLE "postbox".queue_lane
+  ADD COLUMN state           text COLLATE "C" NOT NULL DEFAULT 'scheduled',
+  ADD COLUMN missing_type    text COLLATE "C",
+  ADD COLUMN missing_version integer;
+
+DROP INDEX IF EXISTS "postbox".queue_lane_due;
+
+CREATE INDEX queue_lane_due ON "postbox".queue_lane (consumer, due_at, missing_type, missing_version)
+WHERE due_at IS NOT NULL;
 
 ALTER TABLE "postbox".queue_counter
   ADD COLUMN first_applied_at timestamptz,
@@ -7570,6 +2584,58 @@ ALTER TABLE "postbox".queue_unhandled
 COMMENT ON TABLE "postbox".queue_outage IS
   'postbox: always empty; only release 0.7.0 reads it.';
 
+CREATE OR REPLACE VIEW "postbox".queue_event AS
+WITH done_runs AS MATERIALIZED (
+  SELECT
+    array_agg(r.lane) AS lanes,
+    jsonb_object_agg(r.lane || s.consumer,
+      jsonb_build_object('first', r.first, 'last', r.last, 'ended_at', s.ended_at)) AS by_lane
+  FROM "postbox".queue_lease s, unnest(s.lanes, s.firsts, s.lasts) r (lane, first, last)
+  WHERE s.state = 'done')
+SELECT
+  e.consumer,
+  e.lane,
+  e.id,
+  e.event_id,
+  e.event_type,
+  e.aggregate_type,
+  e.aggregate_id,
+  e.aggregate_seq,
+  e.schema_version,
+  e.content_type,
+  e.headers,
+  e.payload,
+  e.topic,
+  e.received_at,
+  e.attempts,
+  e.retry_at,
+  e.error,
+  done.applied_at,
+  CASE
+    WHEN e.state IN ('dead', 'skipped') THEN 'dead'
+    WHEN e.state IN ('early', 'discarded') THEN e.state
+    WHEN e.state = 'reread' THEN 'pending'
+    WHEN e.state = 'aside' AND e.reason IS DISTINCT FROM 'no_handler' THEN 'ignored'
+    WHEN done.applied_at IS NOT NULL THEN 'applied'
+    WHEN e.retry_at IS NOT NULL THEN 'retry'
+    WHEN (e.consumer, e.lane) IN (
+      SELECT unnest(array_agg(l.consumer)), unnest(array_agg(l.lane))
+      FROM "postbox".queue_lane l
+      WHERE l.due_at > (SELECT clock_timestamp())
+    ) THEN 'waiting'
+    ELSE 'pending'
+  END AS state,
+  e.reason
+FROM "postbox".queue e
+-- An applied event stays in the table until queue_close() deletes it. Until then, only its lease shows the outcome.
+CROSS JOIN LATERAL (
+  SELECT CASE WHEN e.lane IN (SELECT unnest(d.lanes) FROM done_runs d) THEN (
+    SELECT (run ->> 'ended_at')::timestamptz
+    FROM jsonb_extract_path((SELECT d.by_lane FROM done_runs d), e.lane || e.consumer) run
+    WHERE e.id BETWEEN (run -> 'first')::bigint AND (run -> 'last')::bigint)
+  END
+) done (applied_at);
+
 DROP FUNCTION IF EXISTS "postbox".queue_parked_at;
 DROP FUNCTION IF EXISTS "postbox".queue_note_failure;
 DROP FUNCTION IF EXISTS "postbox".queue_note_success;
@@ -7578,9 +2644,203 @@ DROP FUNCTION IF EXISTS "postbox".queue_probe;
 DROP FUNCTION IF EXISTS "postbox".queue_review_outages;
 DROP FUNCTION IF EXISTS "postbox".queue_inherit;
 DROP FUNCTION IF EXISTS "postbox".queue_covers;
+DROP FUNCTION IF EXISTS "postbox".queue_dispatch;
+DROP FUNCTION IF EXISTS "postbox".queue_enqueue;
+DROP FUNCTION IF EXISTS "postbox".queue_had_applied;
+DROP FUNCTION IF EXISTS "postbox".queue_has_joined_late;
+DROP FUNCTION IF EXISTS "postbox".expect_consumers();
+DROP PROCEDURE IF EXISTS "postbox".dispatch(text, text, text, integer, text, integer, integer, text);
 
--- This function gets two more parameters, which have defaults.
+-- The first gets more parameters, which have defaults. The second returns other columns.
 DROP FUNCTION IF EXISTS "postbox".queue_store;
+DROP FUNCTION IF EXISTS "postbox".queue_resting;
+
+CREATE FUNCTION "postbox".queue_walk_lanes(
+  policy      "postbox".queue_consumer,
+  worker      uuid,                              -- null for take()
+  concurrency integer,
+  held        text,
+  max         integer,
+  batch       integer,
+  due_from    timestamptz,
+  types       jsonb,                             -- see queue_types_of()
+  late        text[]                             -- see queue_returning()
+)
+RETURNS TABLE (lease uuid, event "postbox".queue)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  this      record;                              -- the current lane
+  bytes     bigint := 0;
+  leased    tid[] := '{}';                       -- the lanes of all new leases
+  is_unused boolean := true;                     -- `this` is in no lease yet
+  is_last   boolean := false;                    -- this call takes no further lease
+  has_trial boolean;                             -- the worker has a recent trial
+  busy      integer;                             -- the number of leases in `held`
+  refused   jsonb;                               -- see resting.sql
+  limit_ms  bigint;                              -- see frozen.sql
+  others    text[] := '{}';                      -- the versions that are left for other workers
+  passes    integer := 500;                      -- how many more events this call may pass over
+  is_passed boolean;
+
+  -- A FOR loop would read ahead, and lock lanes that it does not need.
+  due CURSOR FOR
+    SELECT l.ctid, l.lane, l.head, l.due_at
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+      AND l.ctid <> ALL (leased)
+      AND (others = '{}' OR (
+        SELECT e.schema_version || ' ' || e.event_type = ANY (others)
+        FROM "postbox".queue e
+        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+        ORDER BY e.id
+        LIMIT 1) IS NOT TRUE)
+    ORDER BY l.due_at
+    FOR NO KEY UPDATE SKIP LOCKED;
+BEGIN
+  OPEN due;
+  FETCH due INTO this;
+  IF NOT FOUND THEN
+    CLOSE due;
+    RETURN;
+  END IF;
+
+  IF worker IS NOT NULL THEN
+    SELECT w.refused, "postbox".queue_time_limit_ms(w.timeout_ms, policy.lease_ms) INTO refused, limit_ms
+    FROM "postbox".queue_worker w
+    WHERE w.consumer = policy.consumer AND w.id = worker;
+  END IF;
+
+  FOR taken IN 0..max - 1 LOOP
+    DECLARE
+      room     integer := batch;                 -- how many more events fit into this lease
+      runs     integer := 0;                     -- the number of lanes in this lease
+      is_trial boolean := false;
+      repeats  boolean;                          -- whether this lease's events are repeats
+      lanes    uuid[];
+      firsts   bigint[];
+      lasts    bigint[];
+    BEGIN
+      <<filling>>
+      WHILE room > 0 LOOP
+        IF NOT is_unused THEN
+          FETCH due INTO this;
+          is_last := NOT FOUND;
+          EXIT WHEN is_last;
+        END IF;
+        is_unused := false;
+        is_passed := false;
+
+        IF late <> '{}' THEN
+          PERFORM "postbox".queue_return_lane(policy.consumer, this.lane, late);
+
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM "postbox".queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+        END IF;
+
+        FOR event IN
+          SELECT e.*
+          FROM "postbox".queue e
+          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
+            AND e.state IN ('new', 'suspect', 'dead')
+          ORDER BY e.id
+          LIMIT room
+        LOOP
+          EXIT WHEN event.state = 'dead';
+
+          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> ''
+            OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
+          EXIT WHEN is_passed;
+
+          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone. Repeats
+          -- do not share a transaction with first deliveries.
+          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
+          IF is_last OR runs > 0 AND (event.state = 'suspect' OR event.is_repeat <> repeats) THEN
+            is_unused := this.lane IS DISTINCT FROM lanes[runs];
+            EXIT filling;
+          END IF;
+
+          -- This event needs a trial.
+          IF event.last_outcome = 'abandoned' THEN
+            IF busy IS NULL THEN
+              SELECT count(*), bool_or((
+                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
+                FROM "postbox".queue_lease s
+                WHERE s.id = h.id::uuid AND s.state = 'open'))
+              INTO busy, has_trial
+              FROM json_object_keys(held::json) h (id);
+            END IF;
+            CONTINUE filling WHEN has_trial;
+
+            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
+            is_last := busy + taken >= concurrency;
+            EXIT filling WHEN is_last;
+            is_trial := true;
+            has_trial := true;
+          END IF;
+
+          IF this.lane IS DISTINCT FROM lanes[runs] THEN
+            runs := runs + 1;
+            lanes[runs] := this.lane;
+            firsts[runs] := event.id;
+            leased := array_append(leased, this.ctid);
+            lease := CASE WHEN runs = 1 THEN gen_random_uuid() ELSE lease END;
+          END IF;
+          lasts[runs] := event.id;
+          repeats := event.is_repeat;
+          bytes := bytes + coalesce(octet_length(event.payload), 0);
+
+          RETURN NEXT;
+
+          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
+          EXIT WHEN room = 0;
+        END LOOP;
+
+        CONTINUE WHEN this.lane = lanes[runs];
+
+        IF is_passed IS NOT TRUE THEN
+          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
+          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
+        ELSIF passes = 0 THEN
+          -- The worker would take an empty reply for an empty queue, and wait.
+          PERFORM pg_notify('postbox_queue', policy.consumer);
+          is_last := true;
+          EXIT;
+        ELSIF "postbox".queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
+          passes := passes - 1;
+
+          -- Go on with the lane's next event.
+          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
+          FROM "postbox".queue_lane l
+          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
+          is_unused := (this.due_at <= now()) IS TRUE;
+        ELSE
+          passes := passes - 1;
+          others := others || (event.schema_version || ' ' || event.event_type);
+
+          -- A new cursor leaves the lanes of that version alone.
+          CLOSE due;
+          OPEN due;
+        END IF;
+      END LOOP;
+
+      IF runs > 0 THEN
+        INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, is_trial, is_repeat, time_limit_ms, expires_at)
+        VALUES (
+          lease, policy.consumer, lanes, firsts, lasts, worker, is_trial, repeats, limit_ms,
+          clock_timestamp() + policy.lease_ms * interval '1 ms');
+      END IF;
+    END;
+    EXIT WHEN is_last;
+  END LOOP;
+  CLOSE due;
+
+  UPDATE "postbox".queue_lane l
+  SET state = 'leased', due_at = NULL
+  WHERE l.ctid = ANY (leased);
+END $body$;
 
 CREATE FUNCTION "postbox".join_queue(consumer text, options text)
 RETURNS void
@@ -7589,6 +2849,359 @@ AS $body$
 BEGIN
   PERFORM "postbox".declare_worker(consumer, ('{"order": "arrival"}' || "postbox".queue_parse_options(options))::text);
 END $body$;
+
+CREATE FUNCTION "postbox".queue_begin_inheritance(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own_ids_from constant bigint := 100000000000;
+
+  declared_at timestamptz := coalesce("postbox".queue_first_declared(consumer), now());
+  newest      bigint;
+BEGIN
+  PERFORM
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.is_subscribed
+    AND "postbox".queue_latest_option(consumer, 'relay') ->> 'order' IS DISTINCT FROM 'sequence';
+
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+
+  SELECT max(f.id) INTO newest
+  FROM "postbox".queue_future f;
+
+  IF newest IS NULL THEN
+    RETURN;
+  END IF;
+
+  -- Release 0.7.0 has numbered a consumer's events from 1.
+  UPDATE "postbox".queue_receiver r
+  SET last_id = r.last_id + own_ids_from
+  WHERE r.consumer = consumer AND r.last_id < own_ids_from;
+
+  IF FOUND THEN
+    UPDATE "postbox".queue e
+    SET id = e.id + own_ids_from
+    WHERE e.consumer = consumer;
+
+    UPDATE "postbox".queue_lane l
+    SET head = l.head + own_ids_from
+    WHERE l.consumer = consumer;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  INSERT INTO "postbox".queue_unhandled AS u (consumer, event_type, aside_at, inherit_through)
+  SELECT consumer, t.event_type, now(), newest
+  FROM "postbox".queue_type t
+  WHERE t.first_at > declared_at - interval '1 hour'
+  ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
+  SET aside_at = coalesce(u.aside_at, now()), inherit_through = newest;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_inherit_events(consumer text, event_ids uuid[])
+RETURNS bigint
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_hashjoin = off
+SET enable_mergejoin = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  patterns   text[];                             -- for LIKE; null for all topics
+  is_ordered boolean;
+  fresh      uuid[];
+BEGIN
+  SELECT array_agg(translate(regexp_replace(topic, '[%_\\]', '\\\&', 'g'), '*>', '%%')) INTO patterns
+  FROM "postbox".queue_declaration d,
+    jsonb_array_elements_text(
+      CASE d.options::jsonb -> 'topics' WHEN 'null' THEN '["*"]' ELSE d.options::jsonb -> 'topics' END) topic
+  WHERE d.consumer = consumer;
+
+  SELECT c.is_ordered INTO is_ordered
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  WITH accepted AS (
+    INSERT INTO "postbox".inbox AS i (event_id, consumer, digest)
+    SELECT f.event_id, consumer, f.digest
+    FROM "postbox".queue_future f
+    WHERE f.event_id = ANY (event_ids) AND (patterns IS NULL OR f.topic LIKE ANY (patterns))
+    ORDER BY f.event_id
+    ON CONFLICT DO NOTHING
+    RETURNING i.event_id)
+  SELECT array_agg(a.event_id) INTO fresh
+  FROM accepted a;
+
+  INSERT INTO "postbox".queue (
+    consumer, id, event_id, lane, aggregate_lane, state, reason, error, is_raw, topic, event_type, aggregate_type,
+    aggregate_id, aggregate_seq, schema_version, content_type, headers, payload, digest, published_at)
+  SELECT
+    consumer, f.id, f.event_id,
+    CASE WHEN is_ordered THEN f.lane ELSE f.event_id END,
+    CASE WHEN NOT is_ordered THEN nullif(f.lane, f.event_id) END,
+    'aside', 'new_type', 'its type is new, so it is kept for a handler', false, f.topic, f.event_type, f.aggregate_type,
+    f.aggregate_id, f.aggregate_seq, f.schema_version, f.content_type, f.headers, f.payload, f.digest,
+    coalesce(f.published_at, f.stored_at)
+  FROM "postbox".queue_future f
+  WHERE f.event_id = ANY (fresh);
+
+  RETURN coalesce(cardinality(fresh), 0);
+END $body$;
+
+CREATE FUNCTION "postbox".queue_inherit_page(consumer text, types text[])
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
+
+  room      integer := 2000;
+  inherited bigint := 0;
+  pending   record;
+  page      record;
+BEGIN
+  PERFORM
+  FROM "postbox".queue_unhandled u
+  WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL AND (u.event_type = ANY (types)) IS NOT FALSE;
+
+  IF NOT FOUND THEN
+    RETURN true;
+  END IF;
+
+  -- The stream goes first.
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN false;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  FOR pending IN
+    SELECT u.ctid, u.event_type, u.inherit_through, u.inherited_lane, u.inherited_id
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL AND (u.event_type = ANY (types)) IS NOT FALSE
+  LOOP
+    SELECT count(*)::integer AS size,
+      array_agg(f.event_id) FILTER (WHERE f.id <= pending.inherit_through) AS event_ids,
+      array_agg(f.lane) AS lanes,
+      array_agg(f.id) AS ids
+    INTO page
+    FROM (
+      SELECT f.event_id, f.lane, f.id
+      FROM "postbox".queue_future f
+      WHERE f.event_type = pending.event_type COLLATE "C"
+        AND (f.lane, f.id) > (coalesce(pending.inherited_lane, first_lane), coalesce(pending.inherited_id, 0))
+      ORDER BY f.lane, f.id
+      LIMIT room) f;
+
+    inherited := inherited + "postbox".queue_inherit_events(consumer, page.event_ids);
+    room := room - page.size;
+
+    UPDATE "postbox".queue_unhandled u
+    SET inherit_through = CASE WHEN room = 0 THEN u.inherit_through END,
+      inherited_lane = CASE WHEN room = 0 THEN page.lanes[page.size] END,
+      inherited_id = CASE WHEN room = 0 THEN page.ids[page.size] END
+    WHERE u.ctid = pending.ctid;
+
+    EXIT WHEN room = 0;
+  END LOOP;
+
+  UPDATE "postbox".queue_receiver r
+  SET received = r.received + inherited
+  WHERE r.consumer = consumer;
+
+  -- A worker would take an empty reply for an empty queue, and wait.
+  PERFORM pg_notify('postbox_queue', consumer)
+  WHERE room = 0;
+
+  RETURN room > 0;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_pause(lease uuid, seconds double precision, reason text)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET lock_timeout = '5s'
+AS $body$
+DECLARE
+  ends_at timestamptz := clock_timestamp() + seconds * interval '1 s';
+  paused  text;
+BEGIN
+  UPDATE "postbox".queue_consumer c
+  SET paused_until = ends_at, pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
+  WHERE (c.paused_until < ends_at) IS NOT FALSE AND c.consumer = (
+    SELECT s.consumer
+    FROM "postbox".queue_lease s
+    WHERE s.id = lease AND s.state = 'open')
+  RETURNING c.consumer INTO paused;
+
+  -- The other workers then return the leases that they have taken ahead.
+  IF FOUND THEN
+    PERFORM pg_notify('postbox_queue', paused);
+  END IF;
+END $body$;
+
+CREATE FUNCTION "postbox".pause_consumer(lease uuid, seconds double precision, reason text)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  IF (seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'seconds is %, but must be 0 to 2592000 (30 days)', seconds
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  PERFORM "postbox".queue_pause(lease, seconds, reason);
+  RETURN "postbox".defer(lease, 0, reason);
+END $body$;
+
+CREATE FUNCTION "postbox".queue_choose_order(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  chosen text;
+BEGIN
+  -- A file's sequence order is among the keys that only a relay reads.
+  SELECT latest.value INTO chosen
+  FROM (
+    SELECT DISTINCT ON (d.kind)
+      d.kind,
+      coalesce(d.options::jsonb ->> 'order', nullif(d.options::jsonb #>> '{relay,order}', 'arrival')) AS value
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND (d.kind IN ('file', 'worker') OR d.options::jsonb -> 'order' IS NOT NULL)
+    ORDER BY d.kind, d.declared_us DESC) latest
+  WHERE latest.value IS NOT NULL
+  ORDER BY array_position('{file, sql, worker}', latest.kind)
+  LIMIT 1;
+
+  UPDATE "postbox".queue_consumer c
+  SET is_ordered = NOT c.is_ordered, regroup_from = '00000000-0000-0000-0000-000000000000'
+  WHERE c.consumer = consumer AND c.is_ordered <> (chosen IS DISTINCT FROM 'none');
+END $body$;
+
+CREATE FUNCTION "postbox".queue_regroup(consumer text, is_ordered boolean, first_lane uuid)
+RETURNS uuid
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  events_max constant integer := 2000;
+
+  lanes     uuid[];
+  ids       bigint[];
+  targets   uuid[];
+  touched   uuid[];
+  is_leased boolean;
+  opened    record;
+BEGIN
+  SELECT array_agg(page.lane), array_agg(page.id), array_agg(page.target) INTO lanes, ids, targets
+  FROM (
+    SELECT e.lane, e.id, CASE WHEN is_ordered THEN e.aggregate_lane ELSE e.event_id END AS target
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer AND e.lane >= first_lane
+      AND CASE WHEN is_ordered THEN e.aggregate_lane IS NOT NULL ELSE e.lane <> e.event_id AND e.state <> 'early' END
+    ORDER BY e.lane, e.id
+    LIMIT events_max) page;
+
+  IF lanes IS NULL THEN
+    RETURN NULL;
+  END IF;
+
+  touched := ARRAY(SELECT DISTINCT unnest(lanes || targets) ORDER BY 1);
+
+  SELECT bool_or((
+    SELECT l.state = 'leased'
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = this
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE))
+  INTO is_leased
+  FROM unnest(touched) this;
+
+  IF is_leased THEN
+    RETURN first_lane;
+  END IF;
+
+  -- Without order, no event is late.
+  WITH moved AS (
+    UPDATE "postbox".queue e
+    SET lane = CASE WHEN is_ordered THEN e.aggregate_lane ELSE e.event_id END,
+      aggregate_lane = CASE WHEN NOT is_ordered THEN e.lane END,
+      last_outcome = CASE WHEN e.state = 'aside' THEN nullif(e.last_outcome, 'overtaken') ELSE e.last_outcome END
+    WHERE e.ctid = ANY (ARRAY(
+      SELECT (SELECT k.ctid FROM "postbox".queue k WHERE k.consumer = consumer AND k.lane = lanes[n] AND k.id = ids[n])
+      FROM generate_series(1, cardinality(ids)) n))
+    RETURNING e.lane, e.id, e.state)
+  SELECT array_agg(first.lane) AS lanes, array_agg(first.id) AS heads INTO opened
+  FROM (
+    SELECT m.lane, min(m.id) AS id
+    FROM moved m
+    WHERE m.state IN ('new', 'suspect', 'dead')
+    GROUP BY m.lane
+    ORDER BY m.lane) first;
+
+  PERFORM "postbox".queue_open_lanes(consumer, opened.lanes, opened.heads);
+  PERFORM "postbox".queue_advance(consumer, touched);
+  PERFORM pg_notify('postbox_queue', consumer);
+
+  RETURN CASE WHEN cardinality(ids) = events_max THEN lanes[events_max] END;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_time_limit_ms(timeout_ms integer, lease_ms bigint)
+RETURNS bigint
+LANGUAGE sql IMMUTABLE
+AS $body$
+  SELECT nullif($1, 0) + greatest($2, 3000)
+$body$;
+
+CREATE FUNCTION "postbox".queue_count_shared(consumer text, older text)
+RETURNS bigint
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own_topics   jsonb := nullif("postbox".queue_latest_option(consumer, 'topics'), 'null');
+  other_topics jsonb := nullif("postbox".queue_latest_option(older, 'topics'), 'null');
+BEGIN
+  IF "postbox".queue_latest_option(consumer, 'broker') = "postbox".queue_latest_option(older, 'broker')
+    AND (own_topics || other_topics)::text !~ '[*>]'
+    AND NOT EXISTS (
+      SELECT
+      FROM jsonb_array_elements(own_topics) topic
+      WHERE other_topics @> topic)
+  THEN
+    RETURN 0;
+  END IF;
+
+  -- No list can have the type `*`, so only a consumer of all types wants it.
+  RETURN (
+    SELECT count(DISTINCT name)
+    FROM "postbox".queue_consumer c, jsonb_array_elements_text(coalesce(c.event_types, '[]')::jsonb || '["*"]') name
+    WHERE c.consumer IN (consumer, older) AND "postbox".queue_wants(consumer, name) AND "postbox".queue_wants(older, name));
+END $body$;
+
 CREATE FUNCTION "postbox".queue_inspect_stream(
   moment             timestamptz,
   OUT has_other_sink boolean,
@@ -7636,6 +3249,8 @@ EXCEPTION
   WHEN insufficient_privilege OR undefined_table OR undefined_column THEN
     RETURN;
 END $body$;
+GRANT EXECUTE ON FUNCTION "postbox".queue_inspect_stream(timestamptz) TO PUBLIC;
+
 CREATE FUNCTION "postbox".queue_await_events(consumer text, worker uuid, OUT must_wait boolean, OUT obstacle text)
 LANGUAGE plpgsql
 AS $body$
@@ -7715,663 +3330,46 @@ BEGIN
     END IF;
   END IF;
 END $body$;
-CREATE FUNCTION "postbox".queue_begin_inheritance(consumer text)
-RETURNS void
-LANGUAGE plpgsql
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  own_ids_from constant bigint := 100000000000;
 
-  declared_at timestamptz := coalesce("postbox".queue_first_declared(consumer), now());
-  newest      bigint;
-BEGIN
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.is_subscribed
-    AND "postbox".queue_latest_option(consumer, 'relay') ->> 'order' IS DISTINCT FROM 'sequence';
-
-  IF NOT FOUND THEN
-    RETURN;
-  END IF;
-
-  SELECT max(f.id) INTO newest
-  FROM "postbox".queue_future f;
-
-  IF newest IS NULL THEN
-    RETURN;
-  END IF;
-
-  -- Release 0.7.0 has numbered a consumer's events from 1.
-  UPDATE "postbox".queue_receiver r
-  SET last_id = r.last_id + own_ids_from
-  WHERE r.consumer = consumer AND r.last_id < own_ids_from;
-
-  IF FOUND THEN
-    UPDATE "postbox".queue e
-    SET id = e.id + own_ids_from
-    WHERE e.consumer = consumer;
-
-    UPDATE "postbox".queue_lane l
-    SET head = l.head + own_ids_from
-    WHERE l.consumer = consumer;
-  END IF;
-
-  PERFORM "postbox".queue_lock_counter(consumer);
-
-  INSERT INTO "postbox".queue_unhandled AS u (consumer, event_type, aside_at, inherit_through)
-  SELECT consumer, t.event_type, now(), newest
-  FROM "postbox".queue_type t
-  WHERE t.first_at > declared_at - interval '1 hour'
-  ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
-  SET aside_at = coalesce(u.aside_at, now()), inherit_through = newest;
-END $body$;
-CREATE FUNCTION "postbox".queue_inherit_events(consumer text, event_ids uuid[])
-RETURNS bigint
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_hashjoin = off
-SET enable_mergejoin = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  patterns   text[];                             -- for LIKE; null for all topics
-  is_ordered boolean;
-  fresh      uuid[];
-BEGIN
-  SELECT array_agg(translate(regexp_replace(topic, '[%_\\]', '\\\&', 'g'), '*>', '%%')) INTO patterns
-  FROM "postbox".queue_declaration d,
-    jsonb_array_elements_text(
-      CASE d.options::jsonb -> 'topics' WHEN 'null' THEN '["*"]' ELSE d.options::jsonb -> 'topics' END) topic
-  WHERE d.consumer = consumer;
-
-  SELECT c.is_ordered INTO is_ordered
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  WITH accepted AS (
-    INSERT INTO "postbox".inbox AS i (event_id, consumer, digest)
-    SELECT f.event_id, consumer, f.digest
-    FROM "postbox".queue_future f
-    WHERE f.event_id = ANY (event_ids) AND (patterns IS NULL OR f.topic LIKE ANY (patterns))
-    ORDER BY f.event_id
-    ON CONFLICT DO NOTHING
-    RETURNING i.event_id)
-  SELECT array_agg(a.event_id) INTO fresh
-  FROM accepted a;
-
-  INSERT INTO "postbox".queue (
-    consumer, id, event_id, lane, aggregate_lane, state, is_raw, error, topic, event_type, aggregate_type, aggregate_id,
-    aggregate_seq, schema_version, content_type, headers, payload, digest, published_at)
-  SELECT
-    consumer, f.id, f.event_id,
-    CASE WHEN is_ordered THEN f.lane ELSE f.event_id END,
-    CASE WHEN NOT is_ordered THEN nullif(f.lane, f.event_id) END,
-    'aside', false, 'its type is new, so it is kept for a handler', f.topic, f.event_type, f.aggregate_type, f.aggregate_id,
-    f.aggregate_seq, f.schema_version, f.content_type, f.headers, f.payload, f.digest, coalesce(f.published_at, f.stored_at)
-  FROM "postbox".queue_future f
-  WHERE f.event_id = ANY (fresh);
-
-  RETURN coalesce(cardinality(fresh), 0);
-END $body$;
-CREATE FUNCTION "postbox".queue_inherit_page(consumer text, types text[])
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
-
-  room      integer := 2000;
-  inherited bigint := 0;
-  pending   record;
-  page      record;
-BEGIN
-  PERFORM
-  FROM "postbox".queue_unhandled u
-  WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL AND (u.event_type = ANY (types)) IS NOT FALSE;
-
-  IF NOT FOUND THEN
-    RETURN true;
-  END IF;
-
-  -- The stream goes first.
-  PERFORM
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer
-  FOR UPDATE SKIP LOCKED;
-
-  IF NOT FOUND THEN
-    RETURN false;
-  END IF;
-
-  PERFORM "postbox".queue_lock_counter(consumer);
-
-  FOR pending IN
-    SELECT u.ctid, u.event_type, u.inherit_through, u.inherited_lane, u.inherited_id
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.inherit_through IS NOT NULL AND (u.event_type = ANY (types)) IS NOT FALSE
-  LOOP
-    SELECT count(*)::integer AS size,
-      array_agg(f.event_id) FILTER (WHERE f.id <= pending.inherit_through) AS event_ids,
-      array_agg(f.lane) AS lanes,
-      array_agg(f.id) AS ids
-    INTO page
-    FROM (
-      SELECT f.event_id, f.lane, f.id
-      FROM "postbox".queue_future f
-      WHERE f.event_type = pending.event_type COLLATE "C"
-        AND (f.lane, f.id) > (coalesce(pending.inherited_lane, first_lane), coalesce(pending.inherited_id, 0))
-      ORDER BY f.lane, f.id
-      LIMIT room) f;
-
-    inherited := inherited + "postbox".queue_inherit_events(consumer, page.event_ids);
-    room := room - page.size;
-
-    UPDATE "postbox".queue_unhandled u
-    SET inherit_through = CASE WHEN room = 0 THEN u.inherit_through END,
-      inherited_lane = CASE WHEN room = 0 THEN page.lanes[page.size] END,
-      inherited_id = CASE WHEN room = 0 THEN page.ids[page.size] END
-    WHERE u.ctid = pending.ctid;
-
-    EXIT WHEN room = 0;
-  END LOOP;
-
-  UPDATE "postbox".queue_receiver r
-  SET received = r.received + inherited
-  WHERE r.consumer = consumer;
-
-  -- A worker would take an empty reply for an empty queue, and wait.
-  PERFORM pg_notify('postbox_queue', consumer)
-  WHERE room = 0;
-
-  RETURN room > 0;
-END $body$;
-CREATE FUNCTION "postbox".queue_count_shared(consumer text, older text)
-RETURNS bigint
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  own_topics   jsonb := nullif("postbox".queue_latest_option(consumer, 'topics'), 'null');
-  other_topics jsonb := nullif("postbox".queue_latest_option(older, 'topics'), 'null');
-BEGIN
-  IF "postbox".queue_latest_option(consumer, 'broker') = "postbox".queue_latest_option(older, 'broker')
-    AND (own_topics || other_topics)::text !~ '[*>]'
-    AND NOT EXISTS (
-      SELECT
-      FROM jsonb_array_elements(own_topics) topic
-      WHERE other_topics @> topic)
-  THEN
-    RETURN 0;
-  END IF;
-
-  -- No list can have the type `*`, so only a consumer of all types wants it.
-  RETURN (
-    SELECT count(DISTINCT name)
-    FROM "postbox".queue_consumer c, jsonb_array_elements_text(coalesce(c.event_types, '[]')::jsonb || '["*"]') name
-    WHERE c.consumer IN (consumer, older) AND "postbox".queue_wants(consumer, name) AND "postbox".queue_wants(older, name));
-END $body$;
-CREATE FUNCTION "postbox".queue_choose_order(consumer text)
+CREATE OR REPLACE FUNCTION "postbox".queue_open_lanes(consumer text, lanes uuid[], heads bigint[])
 RETURNS void
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  chosen text;
+  lowered integer[];
+  this    integer;
 BEGIN
-  -- A file's sequence order is among the keys that only a relay reads.
-  SELECT latest.value INTO chosen
-  FROM (
-    SELECT DISTINCT ON (d.kind)
-      d.kind,
-      coalesce(d.options::jsonb ->> 'order', nullif(d.options::jsonb #>> '{relay,order}', 'arrival')) AS value
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND (d.kind IN ('file', 'worker') OR d.options::jsonb -> 'order' IS NOT NULL)
-    ORDER BY d.kind, d.declared_us DESC) latest
-  WHERE latest.value IS NOT NULL
-  ORDER BY array_position('{file, sql, worker}', latest.kind)
-  LIMIT 1;
-
-  UPDATE "postbox".queue_consumer c
-  SET is_ordered = NOT c.is_ordered, regroup_from = '00000000-0000-0000-0000-000000000000'
-  WHERE c.consumer = consumer AND c.is_ordered <> (chosen IS DISTINCT FROM 'none');
-END $body$;
-CREATE FUNCTION "postbox".queue_regroup(consumer text, is_ordered boolean, first_lane uuid)
-RETURNS uuid
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  events_max constant integer := 2000;
-
-  lanes     uuid[];
-  ids       bigint[];
-  targets   uuid[];
-  touched   uuid[];
-  is_leased boolean;
-  opened    record;
-BEGIN
-  SELECT array_agg(page.lane), array_agg(page.id), array_agg(page.target) INTO lanes, ids, targets
-  FROM (
-    SELECT e.lane, e.id, CASE WHEN is_ordered THEN e.aggregate_lane ELSE e.event_id END AS target
-    FROM "postbox".queue e
-    WHERE e.consumer = consumer AND e.lane >= first_lane
-      AND CASE WHEN is_ordered THEN e.aggregate_lane IS NOT NULL ELSE e.lane <> e.event_id AND e.state <> 'early' END
-    ORDER BY e.lane, e.id
-    LIMIT events_max) page;
-
-  IF lanes IS NULL THEN
-    RETURN NULL;
-  END IF;
-
-  touched := ARRAY(SELECT DISTINCT unnest(lanes || targets) ORDER BY 1);
-
-  SELECT bool_or((
-    SELECT l.due_at IS NULL
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.lane = this
-    ORDER BY l.head DESC
-    LIMIT 1
-    FOR UPDATE))
-  INTO is_leased
-  FROM unnest(touched) this;
-
-  IF is_leased THEN
-    RETURN first_lane;
-  END IF;
-
-  -- Without order, no event is late.
-  WITH moved AS (
-    UPDATE "postbox".queue e
-    SET lane = CASE WHEN is_ordered THEN e.aggregate_lane ELSE e.event_id END,
-      aggregate_lane = CASE WHEN NOT is_ordered THEN e.lane END,
-      last_outcome = CASE WHEN e.state = 'aside' THEN nullif(e.last_outcome, 'overtaken') ELSE e.last_outcome END
-    WHERE e.ctid = ANY (ARRAY(
-      SELECT (SELECT k.ctid FROM "postbox".queue k WHERE k.consumer = consumer AND k.lane = lanes[n] AND k.id = ids[n])
-      FROM generate_series(1, cardinality(ids)) n))
-    RETURNING e.lane, e.id, e.state)
-  SELECT array_agg(first.lane) AS lanes, array_agg(first.id) AS heads INTO opened
-  FROM (
-    SELECT m.lane, min(m.id) AS id
-    FROM moved m
-    WHERE m.state IN ('new', 'suspect', 'dead')
-    GROUP BY m.lane
-    ORDER BY m.lane) first;
-
-  PERFORM "postbox".queue_open_lanes(consumer, opened.lanes, opened.heads);
-  PERFORM "postbox".queue_advance(consumer, touched);
-  PERFORM pg_notify('postbox_queue', consumer);
-
-  RETURN CASE WHEN cardinality(ids) = events_max THEN lanes[events_max] END;
-END $body$;
-CREATE FUNCTION "postbox".queue_pause(lease uuid, seconds double precision, reason text)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET lock_timeout = '5s'
-AS $body$
-DECLARE
-  ends_at timestamptz := clock_timestamp() + seconds * interval '1 s';
-  paused  text;
-BEGIN
-  UPDATE "postbox".queue_consumer c
-  SET paused_until = ends_at, pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
-  WHERE (c.paused_until < ends_at) IS NOT FALSE AND c.consumer = (
-    SELECT s.consumer
-    FROM "postbox".queue_lease s
-    WHERE s.id = lease AND s.state = 'open')
-  RETURNING c.consumer INTO paused;
-
-  -- The other workers then return the leases that they have taken ahead.
-  IF FOUND THEN
-    PERFORM pg_notify('postbox_queue', paused);
-  END IF;
-END $body$;
-CREATE FUNCTION "postbox".pause_consumer(lease uuid, seconds double precision, reason text)
-RETURNS boolean
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  IF (seconds BETWEEN 0 AND 2592000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'seconds is %, but must be 0 to 2592000 (30 days)', seconds
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  PERFORM "postbox".queue_pause(lease, seconds, reason);
-  RETURN "postbox".defer(lease, 0, reason);
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".subscribe(consumer text)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_column
-BEGIN
-  -- `main` is the name of the stream, and commands take either kind of name.
-  IF subscribe.consumer IS NULL
-    OR subscribe.consumer ~ '^$|^\s|\s$|[[:cntrl:]]'
-    OR subscribe.consumer = 'main'
-    OR octet_length(subscribe.consumer) > 100
-  THEN
-    RAISE EXCEPTION 'consumer is %, but must be a name of 1 to 100 bytes other than main',
-      quote_nullable(left(subscribe.consumer, 200))
-      USING ERRCODE = 'PB012', HINT = 'Use the name that the worker uses, without spaces around it.';
-  END IF;
-
-  -- The lower ids are for inherited events.
-  INSERT INTO "postbox".queue_receiver (consumer, last_id)
-  VALUES (subscribe.consumer, 100000000000)
-  ON CONFLICT DO NOTHING;
-
-  INSERT INTO "postbox".queue_consumer AS c
-    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
-  VALUES (subscribe.consumer, 300, 1000, 300000, 5000, true, 'whole', true, true)
-  ON CONFLICT (consumer) DO UPDATE
-  SET is_subscribed = true
-  WHERE c.is_subscribed IS NOT TRUE;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_check_option(key text, value jsonb)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  -- The ranges are those of the configuration file.
-  lowest   bigint := CASE key WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
-  highest  bigint := CASE key
-    WHEN 'attempts_max' THEN 1000000
-    WHEN 'backoff_ms' THEN 86400000
-    WHEN 'backoff_max_ms' THEN 2592000000
-    WHEN 'lease_ms' THEN 3600000
-    WHEN 'timeout_ms' THEN 2000000000
-  END;
-  expected text;
-  is_valid boolean := false;
-  pattern  text;
-BEGIN
-  IF highest IS NOT NULL THEN
-    expected := format('a whole number from %s to %s', lowest, highest);
-    is_valid := substring(value::text FROM '^[0-9]{1,10}$')::bigint BETWEEN lowest AND highest;
-  ELSIF key = 'dead_blocks' THEN
-    expected := 'true or false';
-    is_valid := jsonb_typeof(value) = 'boolean';
-  ELSIF key = 'rate' THEN
-    expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
-    is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
-  ELSIF key = 'order' THEN
-    expected := 'arrival or none';
-    is_valid := value::text IN ('"arrival"', '"none"', 'null');
-  ELSIF key IN ('worker', 'process') THEN
-    expected := 'a UUID';
-    is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
-  ELSIF key IN ('event_types', 'topics') THEN
-    expected := 'null, or an array of 1 to 1000 full names of up to 255 characters';
-    is_valid := jsonb_typeof(value) = 'null';
-
-    -- A pattern would match no event type, and so drop the events that it was meant for.
-    IF jsonb_typeof(value) = 'array' THEN
-      SELECT count(*) <= 1000 AND bool_and(
-        jsonb_typeof(item) = 'string'
-        AND length(name) BETWEEN 1 AND 255
-        AND name !~ '^[[:space:]]|[[:space:]]$'
-        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$')),
-        min(name) FILTER (WHERE key <> 'topics' AND name ~ '[*]|[#]$|(^|[.])>$')
-      INTO is_valid, pattern
-      FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
-    END IF;
-  ELSE
-    RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
-      USING ERRCODE = 'PB012',
-      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, rate or order.';
-  END IF;
-
-  IF pattern IS NOT NULL THEN
-    RAISE EXCEPTION 'event_types must be full names, but % is a pattern', quote_literal(left(pattern, 200))
-      USING ERRCODE = 'PB012', HINT = 'List each event type, or leave the key out to get all types.';
-  ELSIF is_valid IS NOT TRUE THEN
-    RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
-      USING ERRCODE = 'PB012';
-  END IF;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  given    jsonb := "postbox".queue_parse_options(options);
-  worker   uuid := given ->> 'worker';
-  shared   jsonb := CASE WHEN worker IS NULL THEN given END;
-  new_name text;
-  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
-BEGIN
-  IF worker IS NOT NULL AND given -> 'lease_ms' IS NOT NULL THEN
-    RAISE EXCEPTION 'a worker cannot set lease_ms, which holds for the whole consumer'
-      USING ERRCODE = 'PB012', HINT = 'Declare it without the key worker.';
-  END IF;
-
-  SELECT c.renamed_to INTO new_name
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  -- An old replica must still start. It gets no events.
-  IF new_name IS NOT NULL THEN
-    RAISE WARNING 'consumer % was %', consumer,
-      CASE new_name WHEN consumer THEN 'moved to another database' ELSE 'renamed to ' || new_name END;
-    RETURN;
-  END IF;
-
-  IF NOT FOUND OR NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.kind = 'file'
-  ) THEN
-    PERFORM "postbox".subscribe(consumer);
-  END IF;
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1,
-    attempts_max = coalesce((shared -> 'attempts_max')::integer, c.attempts_max),
-    backoff_ms = coalesce((shared -> 'backoff_ms')::bigint, c.backoff_ms),
-    backoff_max_ms = coalesce((shared -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
-    lease_ms = coalesce((shared -> 'lease_ms')::bigint, c.lease_ms),
-    dead_blocks = coalesce((shared -> 'dead_blocks')::boolean, c.dead_blocks),
-    rate = CASE WHEN shared -> 'rate' IS NULL THEN c.rate ELSE shared ->> 'rate' END,
-    may_replace = CASE WHEN worker IS NOT NULL THEN c.may_replace END,
-    event_types = (
-      SELECT jsonb_agg(DISTINCT name)
-      FROM jsonb_array_elements_text(
-        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
-  WHERE c.consumer = consumer;
-
-  -- A worker has 15 seconds for its first heartbeat.
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  VALUES (
-    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
-    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
-  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
-  SET options = excluded.options,
-    declared_us = excluded.declared_us,
-    live_until_us = excluded.live_until_us,
-    replaced_us = NULL,
-    lapsed_us = NULL;
-
-  PERFORM "postbox".queue_choose_order(consumer);
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_serve(
-  consumer        text,
-  worker          uuid,
-  name            text,
-  concurrency     integer,
-  held            text,
-  max             integer,
-  batch           integer,
-  is_strict       boolean,
-  needs_heartbeat boolean,
-  OUT events      text,
-  OUT lease_ms    bigint,
-  OUT wait_ms     integer,
-  OUT seen_at     timestamptz,
-  OUT is_revised  boolean
-)
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-SET plan_cache_mode = force_generic_plan
-SET lock_timeout = '5s'
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  stored   record;
-  policy   "postbox".queue_consumer;
-  due_from timestamptz;
-  ended    tid[];
-  heads    record;
-  leased   text[];
-  allowed  record;
-BEGIN
-  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
-      USING ERRCODE = 'PB012';
-  END IF;
-
-  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.rate, w.event_types::jsonb AS types,
-    w.refused IS NOT NULL OR EXISTS (
-      SELECT
-      FROM "postbox".queue_unhandled u
-      WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
-    ) AS needs_care
-  INTO stored
-  FROM "postbox".queue_consumer c
-  LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
-
-  IF needs_heartbeat AND stored.seen_at IS NULL THEN
-    RETURN;
-  END IF;
-
-  policy := stored.policy;
-  policy.refuses_commit := policy.refuses_commit OR is_strict;
-  policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
-  policy.rate := coalesce(stored.rate, policy.rate);
-  lease_ms := policy.lease_ms;
-  seen_at := stored.seen_at;
-  is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
-
-  -- A new consumer may have got events that must return first.
-  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
-    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
-    stored.needs_care := true;
-  END IF;
-
-  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
-  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
-    due_from := stored.due_from;
-    ended := ARRAY(
-      SELECT s.ctid
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
-      ORDER BY s.ended_at
-      FOR UPDATE SKIP LOCKED);
-
-    IF ended <> '{}' THEN
-      PERFORM "postbox".queue_close(consumer, ended);
-    END IF;
-  ELSE
-    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
-    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
-    PERFORM "postbox".queue_drop_kept(consumer);
-
-    IF seen_at IS NULL THEN
-      policy.rate := ("postbox".queue_policy(consumer, worker)).rate;
-    END IF;
-  END IF;
-
-  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
-  IF policy.rate IS NOT NULL AND max > 0 AND NOT policy.is_paused THEN
-    allowed := "postbox".queue_allowance(consumer, policy.rate);
-    max := least(max, allowed.events, concurrency - (SELECT count(*) FROM json_object_keys(held::json)));
-
-    leased := CASE
-      WHEN max > 0 THEN
-        "postbox".queue_lease_due(policy, worker, concurrency, held, max, least(batch, allowed.events / max), due_from)
-      ELSE '{}'
-    END;
-    PERFORM "postbox".queue_spend(consumer, policy.rate, cardinality(leased));
-
-    IF cardinality(leased) = allowed.events THEN
-      wait_ms := allowed.wait_ms;
-    ELSIF max > 0 AND leased = '{}' THEN
-      wait_ms := "postbox".queue_wait(consumer, held, due_from);
-    END IF;
-  ELSIF max > 0 AND NOT policy.is_paused THEN
-    IF batch = 1 AND NOT stored.needs_care AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
-      heads := "postbox".queue_lease_heads(
-        policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
-      leased := heads.events;
-
-      IF cardinality(leased) < max AND NOT heads.has_more THEN
-        wait_ms := "postbox".queue_wait(consumer, held, due_from);
-      END IF;
-    END IF;
-
-    IF leased IS NULL THEN
-      leased := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
-
-      IF leased = '{}' THEN
-        wait_ms := "postbox".queue_wait(consumer, held, due_from);
-      END IF;
-    END IF;
-  END IF;
-
-  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
-  IF random() * 500 < coalesce(cardinality(leased), 0) + 1 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  events := concat('[', array_to_string(leased, ','), ']');
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".is_drained(consumer text)
-RETURNS boolean
-LANGUAGE sql STABLE
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-  SELECT c.is_paused
-    OR (c.paused_until > now()) IS TRUE
-    OR c.regroup_from IS NULL
-    AND (
-      SELECT l.due_at
+  -- A lane's newest version usually has the highest head.
+  WITH locked AS MATERIALIZED (
+    SELECT n, (
+      SELECT l.head
       FROM "postbox".queue_lane l
-      WHERE l.consumer = $1 AND l.due_at <= now() + interval '100 ms'
-      ORDER BY l.due_at
-      LIMIT 1) IS NULL
-    AND NOT EXISTS (
-      SELECT
-      FROM "postbox".queue_lease s
-      WHERE s.consumer = $1
-        AND (s.state NOT IN ('open', 'started') OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = $1
-$body$;
+      WHERE l.consumer = consumer AND l.lane = lanes[n]
+      ORDER BY l.head DESC
+      LIMIT 1
+      FOR UPDATE) AS head
+    FROM generate_series(1, cardinality(lanes)) n),
+  added AS (
+    INSERT INTO "postbox".queue_lane (consumer, lane, head)
+    SELECT consumer, lanes[k.n], heads[k.n]
+    FROM locked k
+    WHERE k.head IS NULL)
+  SELECT array_agg(k.n) INTO lowered
+  FROM locked k
+  WHERE heads[k.n] < k.head;
+
+  FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
+    UPDATE "postbox".queue_lane l
+    SET head = heads[this],
+      state = CASE WHEN l.state = 'leased' THEN l.state ELSE 'scheduled' END,
+      due_at = CASE WHEN l.state <> 'leased' THEN now() END,
+      missing_type = NULL,
+      missing_version = NULL
+    WHERE l.consumer = consumer AND l.lane = lanes[this];
+  END LOOP;
+END $body$;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_store(
   consumer        text,
   term            text,
@@ -8392,7 +3390,8 @@ CREATE OR REPLACE FUNCTION "postbox".queue_store(
   digests         bigint[],
   published_us    bigint[]  DEFAULT NULL,
   repeats         boolean[] DEFAULT NULL,
-  revision        bigint    DEFAULT NULL
+  revision        bigint    DEFAULT NULL,
+  reasons         text[]    DEFAULT NULL
 )
 RETURNS integer
 LANGUAGE plpgsql
@@ -8507,7 +3506,7 @@ BEGIN
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
       schema_version, content_type, headers, payload, digest, last_outcome,
-      published_at, is_backfill, is_repeat, aggregate_lane)
+      published_at, is_backfill, is_repeat, aggregate_lane, reason)
     SELECT
       consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
       replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
@@ -8515,7 +3514,7 @@ BEGIN
       schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
       CASE WHEN past_ids IS NOT NULL THEN 'past' END,
       timestamptz 'epoch' + published_us[n] * interval '1 us', past_ids IS NOT NULL, repeats[n] IS TRUE,
-      nullif(aggregate_lanes[n], event_ids[n])
+      nullif(aggregate_lanes[n], event_ids[n]), reasons[n]
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_duplicate[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
@@ -8580,821 +3579,75 @@ BEGIN
 
   RETURN cardinality(fresh);
 END $body$;
-CREATE OR REPLACE PROCEDURE "postbox".fail_lease(
-  lease         text,
-  kind          text,
-  code          text,
-  number        integer,
-  reason        text,
-  seconds       double precision,
-  INOUT outcome text DEFAULT NULL,
-  INOUT note    text DEFAULT NULL,
-  INOUT is_dead boolean DEFAULT NULL
-)
-LANGUAGE plpgsql
-AS $body$
-DECLARE
-  delay     double precision := 0.02;
-  conflicts bigint;
-BEGIN
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 
-  -- The commit of end_lease() flushes this transaction too.
-  SET LOCAL synchronous_commit = off;
-
-  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
-    RAISE EXCEPTION 'the kind % is unknown', quote_nullable(kind)
-      USING ERRCODE = 'PB012';
-
-  ELSIF kind = 'not_begun' THEN
-    outcome := 'deferred';
-
-  ELSIF kind = 'external' THEN
-    -- Nothing was rolled back, so no retry is free.
-    outcome := 'failed';
-
-  ELSIF kind = 'ended' OR code = 'PB014' THEN
-    outcome := 'ended';
-
-  ELSIF code IN ('40001', '40P01') THEN
-    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
-    outcome := 'deferred';
-    conflicts := "postbox".queue_count_conflict(lease::uuid);
-    delay := CASE WHEN conflicts < 50 THEN delay ELSE 0.1 END;
-    note := CASE WHEN conflicts % 50 = 0 THEN format('the event has had %s conflicts', conflicts) END;
-
-  ELSIF kind = 'stale' THEN
-    -- The handler may expect a version that never returns, so each attempt has only five free retries.
-    conflicts := "postbox".queue_count_conflict(lease::uuid);
-    outcome := CASE WHEN conflicts % 6 = 0 THEN 'failed' ELSE 'deferred' END;
-
-  ELSIF kind = 'later' THEN
-    outcome := 'deferred';
-    delay := least(greatest(seconds, 0), 2592000);
-
-    IF "postbox".queue_postpone(lease::uuid, code, delay) THEN
-      delay := 0;
-    END IF;
-
-  ELSIF kind = 'pause' THEN
-    outcome := 'deferred';
-    delay := 0;
-    PERFORM "postbox".queue_pause(lease::uuid, least(greatest(seconds, 0), 2592000), reason);
-
-  ELSIF kind = 'permanent' THEN
-    outcome := 'dead';
-
-  ELSIF kind = 'unhandled' THEN
-    outcome := 'unhandled';
-    PERFORM "postbox".queue_note_refusal(lease::uuid);
-
-  ELSE
-    outcome := 'failed';
-    note := "postbox".queue_timeout_hint(lease::uuid, code);
-  END IF;
-
-  -- A sweep locks a lease before its events, so release the event that this transaction may have locked.
-  COMMIT;
-  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-  SET LOCAL synchronous_commit = off;
-
-  -- After end_lease(), any worker's sweep may delete the lease.
-  is_dead := "postbox".queue_predict_death(lease::uuid, outcome);
-
-  reason := coalesce(left(reason, 3700) || '; ' || note, reason, note);
-  CALL "postbox".end_lease(lease, outcome, reason, delay);
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".begin_lease(lease text)
-RETURNS boolean
+CREATE OR REPLACE FUNCTION "postbox".queue_append(consumer text, lane uuid, id bigint)
+RETURNS void
 LANGUAGE plpgsql
 SET enable_seqscan = off
-AS $body$
-DECLARE
-  address tid;
-  refuses boolean;
-  repeats boolean;
-  time_ms integer;
-  setting text;
-BEGIN
-  UPDATE "postbox".queue_lease s
-  SET state = CASE WHEN s.refuses_commit THEN 'done' ELSE 'started' END,
-    ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
-    started_by = pg_current_xact_id()
-  WHERE s.id = lease::uuid AND s.state = 'open'
-  RETURNING s.ctid, s.refuses_commit, s.is_repeat, date_part('epoch', s.retry_at - s.taken_at) * 1000
-  INTO address, refuses, repeats, time_ms;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'lease % has ended', lease
-      USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
-  END IF;
-
-  -- SERIALIZABLE handlers would abort each other if finish_lease() read an index that this function writes. It
-  -- therefore gets the row's address.
-  setting := set_config('postbox.lease_row', address::text, true);
-
-  -- For publish().
-  IF repeats THEN
-    setting := set_config('postbox.is_repeat', 'on', true);
-  END IF;
-
-  -- A handler's role and search path end with its transaction. The worker changes the role back, because the handler's may
-  -- be unable to call finish_lease().
-  setting := set_config('postbox.role', current_setting('role'), true)
-    || set_config('postbox.search_path', current_setting('search_path'), true);
-
-  -- The server ends the transaction if its worker cannot; see frozen.sql. A shorter limit stays as it is.
-  IF time_ms IS NOT NULL THEN
-    FOREACH setting IN ARRAY '{idle_in_transaction_session_timeout, statement_timeout}'::text[] LOOP
-      IF current_setting(setting) = '0' OR current_setting(setting)::interval > time_ms * interval '1 ms' THEN
-        setting := set_config(setting, time_ms::text, true);
-      END IF;
-    END LOOP;
-  END IF;
-
-  -- A running statement would not notice that its worker has closed the connection, or has stopped reading the result. Some
-  -- systems refuse these settings. Linux appears as `x86_64-pc-linux-gnu`, or as `aarch64-linux`.
-  IF strpos(version(), '-linux') > 0 THEN
-    setting := set_config('client_connection_check_interval', '1000', true) || CASE
-      WHEN time_ms > 0 AND current_setting('tcp_user_timeout') = '0' THEN set_config('tcp_user_timeout', time_ms::text, true)
-    END;
-  END IF;
-
-  -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
-  IF refuses THEN
-    setting := set_config('postbox.lease_done', lease, true);
-    EXECUTE
-      $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT "postbox".queue_refuse_commit()$guard$;
-  END IF;
-  RETURN true;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_lease_heads(
-  policy       "postbox".queue_consumer,
-  worker       uuid,
-  types        jsonb,
-  max          integer,
-  due_from     timestamptz,
-  OUT events   text[],
-  OUT has_more boolean
-)
-LANGUAGE plpgsql
+SET enable_bitmapscan = off
+SET plan_cache_mode = force_generic_plan
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  addresses tid[];
-  lanes     uuid[];
-  heads     bigint[];
-  leases    uuid[];
-  ordinary  bigint;
-  repeats   integer[];                           -- the places of the lanes that begin with a repeat
+  new_id bigint;
 BEGIN
-  SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
-  INTO addresses, lanes, heads, leases
-  FROM (
-    SELECT l.ctid, l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-    ORDER BY l.due_at
-    LIMIT max
-    FOR NO KEY UPDATE SKIP LOCKED) due;
+  UPDATE "postbox".queue_receiver r
+  SET last_id = r.last_id + 1
+  WHERE r.consumer = consumer
+  RETURNING r.last_id INTO STRICT new_id;
 
-  IF addresses IS NULL THEN
-    events := '{}';
-    has_more := false;
-    RETURN;
-  END IF;
+  UPDATE "postbox".queue e
+  SET id = new_id, state = 'suspect', reason = NULL, attempts = 0, retry_at = NULL
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
-  SELECT count(*), bool_or(e.has_next), array_agg(e.object), array_agg(n) FILTER (WHERE e.is_repeat)
-  INTO ordinary, has_more, events, repeats
-  FROM generate_series(1, cardinality(lanes)) n
-  CROSS JOIN LATERAL (
-    SELECT e.is_repeat,
-      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
-        AS object,
-      (SELECT true
-       FROM "postbox".queue later
-       WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
-       ORDER BY later.id
-       LIMIT 1) IS TRUE AS has_next
-    FROM "postbox".queue e,
-      LATERAL (
-        SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
-          e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
-          coalesce(e.published_at, e.received_at) AS published_at, e.is_backfill, e.is_repeat,
-          policy.refuses_commit AS refuses_commit) fields
-    WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
-      AND e.state IN ('new', 'suspect')
-      AND e.last_outcome IS DISTINCT FROM 'abandoned'
-      AND (types @> to_jsonb(e.event_type)) IS NOT FALSE
-      AND coalesce(octet_length(e.payload), 0) <= 16777216 / cardinality(lanes)
-    ORDER BY e.id
-    LIMIT 1) e;
-
-  IF ordinary < cardinality(lanes) THEN
-    events := NULL;
-    RETURN;
-  END IF;
-
-  INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_repeat, expires_at, retry_at)
-  SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker, policy.refuses_commit,
-    (n = ANY (repeats)) IS TRUE,
-    clock_timestamp() + policy.lease_ms * interval '1 ms',
-    (SELECT now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
-     FROM "postbox".queue_worker w
-     WHERE w.consumer = policy.consumer AND w.id = worker)
-  FROM generate_series(1, cardinality(lanes)) n;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (addresses);
+  PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[new_id]);
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_prepare_worker(
-  policy    "postbox".queue_consumer,
-  worker    uuid,
-  max       integer,
-  OUT types jsonb,
-  OUT late  text[]
-)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-BEGIN
-  SELECT w.event_types, ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at))
-  INTO types, late
-  FROM "postbox".queue_worker w
-  WHERE w.consumer = policy.consumer AND w.id = worker AND w.revision = policy.revision;
 
-  IF NOT FOUND THEN
-    types := "postbox".queue_types_of(policy.consumer, worker);
-    PERFORM "postbox".queue_find_aside(policy.consumer);
-
-    UPDATE "postbox".queue_worker w
-    SET event_types = types, revision = policy.revision
-    WHERE w.consumer = policy.consumer AND w.id = worker
-    RETURNING ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, types, w.started_at)) INTO late;
-  END IF;
-
-  IF late = '{}' THEN
-    RETURN;
-  ELSIF "postbox".queue_inherit_page(policy.consumer, late) THEN
-    PERFORM "postbox".queue_return(policy.consumer, late, max);
-  ELSE
-    late := NULL;
-  END IF;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
-  policy      "postbox".queue_consumer,
-  worker      uuid,
-  concurrency integer,
-  held        text,
-  max         integer,
-  batch       integer,
-  due_from    timestamptz
-)
-RETURNS text[]
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  this      record;                              -- the current lane
-  event     "postbox".queue;
-  events    text[] := '{}';
-  bytes     bigint := 0;
-  leased    tid[] := '{}';                       -- the lanes of all new leases
-  is_unused boolean := true;                     -- `this` is in no lease yet
-  is_last   boolean := false;                    -- this call takes no further lease
-  has_trial boolean;                             -- the worker has a recent trial
-  busy      integer;                             -- the number of leases in `held`
-  prepared  record;
-  types     jsonb;                               -- see queue_prepare_worker()
-  late      text[];
-  refused   jsonb;                               -- see resting.sql
-  limit_at  timestamptz;                         -- see frozen.sql
-  others    text[] := '{}';                      -- the versions that are left for other workers
-  passes    integer := 500;                      -- how many more events this call may pass over
-  is_passed boolean;
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.ctid, l.lane, l.head, l.due_at
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
-      AND l.ctid <> ALL (leased)
-      AND (others = '{}' OR (
-        SELECT e.schema_version || ' ' || e.event_type = ANY (others)
-        FROM "postbox".queue e
-        WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
-        ORDER BY e.id
-        LIMIT 1) IS NOT TRUE)
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
-BEGIN
-  prepared := "postbox".queue_prepare_worker(policy, worker, max);
-  types := CASE WHEN policy.event_types IS NOT NULL THEN prepared.types END;
-  late := prepared.late;
-
-  IF late IS NULL THEN
-    RETURN events;
-  END IF;
-
-  OPEN due;
-  FETCH due INTO this;
-  IF NOT FOUND THEN
-    CLOSE due;
-    RETURN events;
-  END IF;
-
-  SELECT w.refused, now() + (nullif(w.timeout_ms, 0) + greatest(policy.lease_ms, 3000)) * interval '1 ms'
-  INTO refused, limit_at
-  FROM "postbox".queue_worker w
-  WHERE w.consumer = policy.consumer AND w.id = worker;
-
-  FOR taken IN 0..max - 1 LOOP
-    DECLARE
-      lease    uuid;
-      room     integer := batch;                 -- how many more events fit into this lease
-      runs     integer := 0;                     -- the number of lanes in this lease
-      is_trial boolean := false;
-      repeats  boolean;                          -- whether this lease's events are repeats
-      lanes    uuid[];
-      firsts   bigint[];
-      lasts    bigint[];
-    BEGIN
-      <<filling>>
-      WHILE room > 0 LOOP
-        IF NOT is_unused THEN
-          FETCH due INTO this;
-          is_last := NOT FOUND;
-          EXIT WHEN is_last;
-        END IF;
-        is_unused := false;
-        is_passed := false;
-
-        IF late <> '{}' THEN
-          PERFORM "postbox".queue_return_lane(policy.consumer, this.lane, late);
-
-          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
-          FROM "postbox".queue_lane l
-          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
-        END IF;
-
-        FOR event IN
-          SELECT e.*
-          FROM "postbox".queue e
-          WHERE e.consumer = policy.consumer AND e.lane = this.lane AND e.id >= this.head
-            AND e.state IN ('new', 'suspect', 'dead')
-          ORDER BY e.id
-          LIMIT room
-        LOOP
-          EXIT WHEN event.state = 'dead';
-
-          is_passed := NOT types @> to_jsonb(event.event_type) AND event.event_type <> ''
-            OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
-          EXIT WHEN is_passed;
-
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone. Repeats
-          -- do not share a transaction with first deliveries.
-          is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
-          IF is_last OR runs > 0 AND (event.state = 'suspect' OR event.is_repeat <> repeats) THEN
-            is_unused := this.lane IS DISTINCT FROM lanes[runs];
-            EXIT filling;
-          END IF;
-
-          -- This event needs a trial.
-          IF event.last_outcome = 'abandoned' THEN
-            IF busy IS NULL THEN
-              SELECT count(*), bool_or((
-                SELECT s.is_trial AND s.taken_at > now() - interval '1 minute'
-                FROM "postbox".queue_lease s
-                WHERE s.id = h.id::uuid AND s.state = 'open'))
-              INTO busy, has_trial
-              FROM json_object_keys(held::json) h (id);
-            END IF;
-            CONTINUE filling WHEN has_trial;
-
-            -- A trial must start at once, so nothing more is taken until the worker has a free slot.
-            is_last := busy + taken >= concurrency;
-            EXIT filling WHEN is_last;
-            is_trial := true;
-            has_trial := true;
-          END IF;
-
-          IF this.lane IS DISTINCT FROM lanes[runs] THEN
-            runs := runs + 1;
-            lanes[runs] := this.lane;
-            firsts[runs] := event.id;
-            leased := array_append(leased, this.ctid);
-            lease := coalesce(lease, gen_random_uuid());
-          END IF;
-          lasts[runs] := event.id;
-          repeats := event.is_repeat;
-          bytes := bytes + coalesce(octet_length(event.payload), 0);
-
-          events := array_append(events, json_build_object(
-            'lease', lease,
-            'event_id', event.event_id,
-            'event_type', event.event_type,
-            'aggregate_type', event.aggregate_type,
-            'aggregate_id', event.aggregate_id,
-            'aggregate_seq', event.aggregate_seq::text,
-            'schema_version', event.schema_version,
-            'content_type', event.content_type,
-            'headers', event.headers::text,
-            'payload', encode(event.payload, 'hex'),
-            'topic', event.topic,
-            'attempts', event.attempts,
-            'received_at', event.received_at,
-            'published_at', coalesce(event.published_at, event.received_at),
-            'is_backfill', event.is_backfill,
-            'is_repeat', event.is_repeat,
-            'refuses_commit', policy.refuses_commit)::text);
-
-          room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-          EXIT WHEN room = 0;
-        END LOOP;
-
-        CONTINUE WHEN this.lane = lanes[runs];
-
-        IF is_passed IS NOT TRUE THEN
-          -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-          PERFORM "postbox".queue_advance(policy.consumer, ARRAY[this.lane]);
-        ELSIF passes = 0 THEN
-          -- The worker would take an empty reply for an empty queue, and wait.
-          PERFORM pg_notify('postbox_queue', policy.consumer);
-          is_last := true;
-          EXIT;
-        ELSIF "postbox".queue_pass_over(policy.consumer, this.lane, event.id, NULL) THEN
-          passes := passes - 1;
-
-          -- Go on with the lane's next event.
-          SELECT l.ctid, l.lane, l.head, l.due_at INTO this
-          FROM "postbox".queue_lane l
-          WHERE l.consumer = policy.consumer AND l.lane = this.lane;
-          is_unused := (this.due_at <= now()) IS TRUE;
-        ELSE
-          passes := passes - 1;
-          others := others || (event.schema_version || ' ' || event.event_type);
-
-          -- A new cursor leaves the lanes of that version alone.
-          CLOSE due;
-          OPEN due;
-        END IF;
-      END LOOP;
-
-      IF runs > 0 THEN
-        INSERT INTO "postbox".queue_lease (
-          id, consumer, lanes, firsts, lasts, worker, refuses_commit, is_trial, is_repeat, retry_at, expires_at)
-        VALUES (
-          lease, policy.consumer, lanes, firsts, lasts, worker, policy.refuses_commit, is_trial, repeats, limit_at,
-          clock_timestamp() + policy.lease_ms * interval '1 ms');
-      END IF;
-    END;
-    EXIT WHEN is_last;
-  END LOOP;
-  CLOSE due;
-
-  UPDATE "postbox".queue_lane l
-  SET due_at = NULL
-  WHERE l.ctid = ANY (leased);
-
-  RETURN events;
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".set_consumer(consumer text, options text)
+CREATE OR REPLACE FUNCTION "postbox".queue_advance(consumer text, lanes uuid[])
 RETURNS void
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  given     jsonb := "postbox".queue_parse_options(options);
-  types     jsonb := given -> 'event_types';
-  missing   jsonb := given;                      -- what the existing declarations cannot express
-  list      record;
-  is_enough boolean;
-  discarded bigint := 0;
-  now_us    bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+  addresses tid[];
+  removed   integer;
 BEGIN
-  IF given = '{}' OR given - 'event_types' - 'topics' <> '{}' OR 'null' IN (types, given -> 'topics') THEN
-    RAISE EXCEPTION 'the options must have a list in event_types or topics, and no other key'
-      USING ERRCODE = 'PB012', HINT = 'declare_consumer() sets the policy, and can ask for all types or topics.';
-  END IF;
+  -- The locks wait for a receiver that is adding to a lane, and the next statement has a new snapshot that shows those
+  -- events. That needs READ COMMITTED. The lanes are locked in the order of the array.
+  SELECT array_agg((
+    SELECT l.ctid
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.lane = this
+    ORDER BY l.head DESC
+    LIMIT 1
+    FOR UPDATE))
+  INTO addresses
+  FROM unnest(lanes) this;
 
-  PERFORM
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.renamed_to IS NULL
-  FOR UPDATE;
-
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(left(consumer, 200))
-      USING ERRCODE = 'PB011', HINT = 'In a migration that also runs on new databases, call declare_consumer() first.';
-  END IF;
-
-  FOR list IN SELECT * FROM jsonb_each(given) LOOP
-    UPDATE "postbox".queue_declaration d
-    SET options = jsonb_set(d.options::jsonb, ARRAY[list.key], (
-      SELECT coalesce(jsonb_agg(name), '[]')
-      FROM jsonb_array_elements(list.value) name
-      WHERE d.options::jsonb -> list.key = 'null' OR d.options::jsonb -> list.key @> name))
-    WHERE d.consumer = consumer AND (d.options::jsonb -> list.key IS NOT NULL OR d.replaced_us IS NOT NULL);
-
-    -- A declaration in SQL outlasts every later file, so none is added if the others already give this list.
-    SELECT jsonb_agg(name) @> list.value
-      AND (bool_or(d.kind IN ('worker', 'sql') AND name IS NOT NULL)
-        OR NOT bool_or(d.kind IN ('file', 'option') AND d.options::jsonb -> list.key IS NULL))
-    INTO is_enough
-    FROM "postbox".queue_declaration d
-    LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (list.key = 'event_types' OR d.replaced_us IS NULL);
-
-    missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
-  END LOOP;
-
-  -- The routes of an earlier file would still bring events under these topics.
-  UPDATE "postbox".queue_declaration d
-  SET options = d.options::jsonb - 'routes'
-  WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration other
-    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL AND other.lapsed_us IS NULL);
-
-  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
-  SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
-  WHERE missing <> '{}';
-
-  UPDATE "postbox".queue_consumer c
-  SET revision = c.revision + 1, event_types = coalesce(types::text, c.event_types)
-  WHERE c.consumer = consumer;
-
-  IF types IS NOT NULL THEN
-    -- Workers wait for this lock until the caller commits, so it is taken only if necessary.
-    PERFORM "postbox".queue_lock_counter(consumer)
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
-
-    -- The kept events of new types stay.
-    UPDATE "postbox".queue e
-    SET state = 'discarded', error = 'its type was removed from the consumer', discarded_by = NULL
-    WHERE e.consumer = consumer AND e.state = 'aside' AND e.retry_at IS NOT NULL AND NOT types @> to_jsonb(e.event_type);
-    GET DIAGNOSTICS discarded = ROW_COUNT;
-
-    DELETE FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type) AND u.inherit_through IS NULL AND NOT EXISTS (
-      SELECT
+  DELETE FROM "postbox".queue_lane l
+  WHERE l.ctid = ANY (addresses)
+    AND (
+      SELECT e.id
       FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type = u.event_type);
-  END IF;
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1) IS NULL;
+  GET DIAGNOSTICS removed = ROW_COUNT;
 
-  INSERT INTO "postbox".queue_operation (verb, consumer, selection, events, who)
-  VALUES ('set', consumer, given, discarded, current_user);
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_mistakes(consumer text, worker uuid)
-RETURNS TABLE (code text, subject text, text text)
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  name   text := "postbox".queue_quote(consumer);
-  own    record;
-  outbox record;
-  kept   jsonb;
-BEGIN
-  IF "postbox".queue_is_copy() THEN
-    code := 'copy';
-    subject := '';
-    text := format(
-      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
-      name);
-    RETURN NEXT;
-    RETURN;
-  END IF;
-
-  SELECT w.started_at, c.is_subscribed, c.renamed_to, c.may_replace, c.event_types::jsonb AS types INTO own
-  FROM "postbox".queue_consumer c
-  LEFT JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker
-  WHERE c.consumer = consumer;
-
-  -- The relay and the other workers of a deploy start at about the same time as this worker.
-  IF own.started_at > now() - interval '4 s' THEN
-    RETURN;
-  END IF;
-
-  IF own.renamed_to = consumer THEN
-    code := 'moved';
-    subject := '';
-    text := format(
-      'consumer %s was moved to another database, so this worker gets no events; hint: run the worker on that database', name);
-    RETURN NEXT;
-    RETURN;
-  ELSIF own.renamed_to IS NOT NULL THEN
-    code := 'old_name';
-    subject := own.renamed_to;
-    text := format(
-      'consumer %1$s was renamed to %2$s, so this worker gets no events; hint: deploy the new name, or after a rollback run '
-        || '`postbox consumers rename %2$s %1$s`',
-      name, "postbox".queue_quote(own.renamed_to));
-    RETURN NEXT;
-    RETURN;
-  END IF;
-
-  IF own.may_replace IS NOT NULL THEN
-    code := 'waits';
-
-    -- In a split, the command must name all consumers that wait.
-    SELECT string_agg("postbox".queue_quote(c.consumer), ' ' ORDER BY c.consumer) INTO subject
-    FROM "postbox".queue_consumer c
-    WHERE c.may_replace = own.may_replace AND (c.is_subscribed IS NOT FALSE OR c.consumer = consumer);
-
-    SELECT nullif(d.options::jsonb -> 'event_types', 'null') INTO kept
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = own.may_replace AND d.kind <> 'sql' AND d.options::jsonb -> 'event_types' IS NOT NULL
-    ORDER BY d.declared_us DESC
-    LIMIT 1;
-
-    -- The old name stays if its latest release has given a type to this consumer, and has kept another.
-    IF NOT own.types @> kept AND EXISTS (
-      SELECT
-      FROM jsonb_array_elements_text(own.types) moved
-      WHERE NOT kept @> to_jsonb(moved) AND "postbox".queue_wants(own.may_replace, moved)
-    ) THEN
-      subject := "postbox".queue_quote(own.may_replace) || ' ' || subject;
-    END IF;
-
-    subject := "postbox".queue_quote(own.may_replace) || ' ' || subject;
-    text := format(
-      'consumer %1$s is new and waits, because it shares an event type with %2$s; hint: if it has taken over handlers of '
-        || '%2$s, run `postbox consumers rename %3$s`, whose new names must be all that have handlers of %2$s now; if it is '
-        || 'another consumer, run `postbox consumers add %1$s`; a migration answers the same in every new database with '
-        || '`SELECT %4$s.declare_consumer(%5$L)`',
-      name, "postbox".queue_quote(own.may_replace), subject, $name$"postbox"$name$, consumer);
-    RETURN NEXT;
-  END IF;
-
-  -- A configuration file names the source of a consumer that has not subscribed.
-  IF own.is_subscribed IS NOT TRUE THEN
-    RETURN;
-  END IF;
-
-  subject := '';
-
-  IF ("postbox".queue_inspect_stream(NULL)).has_other_sink AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.kind = 'file'
-  ) THEN
-    code := 'other_sink';
-    text := format(
-      'consumer %1$s gets no events, because stream main delivers only to another sink; hint: set sink = "queue" under '
-        || '[stream.main] and move the other sink to a second stream, and the relay also delivers the events that %1$s has '
-        || 'missed; or add a table [receive.%1$s] that reads the broker',
-      name);
-    RETURN NEXT;
-    RETURN;
-  END IF;
-
-  SELECT * INTO outbox
-  FROM "postbox".queue_outbox_faults();
-
-  -- A relay or a receiver that has this consumer in its configuration renews a declaration.
-  IF outbox.lacks_relay IS NOT FALSE AND NOT EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer
-      AND d.kind IN ('file', 'option')
-      AND d.live_until_us > extract(epoch FROM now()) * 1000000
-  ) THEN
-    code := 'no_relay';
-    text := format(
-      'no relay runs, so consumer %s gets no new events; hint: start this program with `postbox run -- COMMAND`, or run '
-        || '`postbox relay` beside it',
-      name);
-    RETURN NEXT;
-  END IF;
-
-  IF outbox.lacks_commit_order THEN
-    code := 'commit_order';
-    text := format(
-      'commit order is off, so consumer %s may get an aggregate''s events in the wrong order if a transaction publishes '
-        || 'before it updates its row; hint: run `postbox setup`',
-      name);
-    RETURN NEXT;
+  IF removed < cardinality(lanes) THEN
+    UPDATE "postbox".queue_lane l
+    SET missing_type = NULL, missing_version = NULL, (head, state, due_at) = (
+      SELECT e.id,
+        CASE WHEN e.state = 'dead' THEN 'blocked' ELSE 'scheduled' END,
+        CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1)
+    WHERE l.ctid = ANY (addresses);
   END IF;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_may_replace(consumer text, older text)
-RETURNS boolean
-LANGUAGE sql STABLE
-AS $body$
-  WITH beside AS (
-    SELECT other.options::jsonb -> 'event_types' AS types
-    FROM "postbox".queue_declaration own
-    JOIN "postbox".queue_declaration other ON other.options::jsonb -> 'process' = own.options::jsonb -> 'process'
-    WHERE own.consumer = $1 AND other.consumer = $2)
-  SELECT EXISTS (
-    SELECT
-    FROM "postbox".queue_consumer c
-    WHERE c.consumer = $2 AND c.renamed_to IS NULL AND (c.is_subscribed OR "postbox".queue_first_declared($2) IS NOT NULL)
-  ) AND (NOT EXISTS (SELECT FROM beside) OR EXISTS (
-    SELECT
-    FROM "postbox".queue_consumer c, jsonb_array_elements_text(c.event_types::jsonb) name
-    WHERE c.consumer = $1 AND "postbox".queue_wants($2, name)
-      AND NOT (SELECT bool_or(b.types = 'null' OR b.types @> to_jsonb(name)) FROM beside b)))
-$body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_find_older(consumer text)
-RETURNS text
-LANGUAGE plpgsql STABLE
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  declared_at timestamptz := "postbox".queue_first_declared(consumer);
-  is_answered boolean;
-  is_asked    boolean;
-BEGIN
-  is_answered := EXISTS (
-    SELECT
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.kind = 'sql');
 
-  -- Until its lease is closed, only that lease shows that an event was applied.
-  is_asked := EXISTS (SELECT FROM "postbox".queue_consumer c WHERE c.consumer = consumer AND c.may_replace IS NOT NULL)
-    OR EXISTS (SELECT FROM "postbox".queue_counter n WHERE n.first_applied_at < declared_at)
-    OR EXISTS (SELECT FROM "postbox".queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at);
-
-  IF is_answered OR NOT is_asked THEN
-    RETURN NULL;
-  END IF;
-
-  RETURN (
-    SELECT c.consumer
-    FROM "postbox".queue_consumer c
-    CROSS JOIN "postbox".queue_first_declared(c.consumer) older (declared)
-    CROSS JOIN "postbox".queue_count_shared(consumer, c.consumer) shared (types)
-    WHERE c.consumer <> consumer
-      AND c.may_replace IS NULL
-      AND (older.declared < declared_at) IS NOT FALSE
-      AND shared.types > 0
-      AND "postbox".queue_may_replace(consumer, c.consumer)
-    ORDER BY shared.types DESC, older.declared NULLS FIRST, c.consumer
-    LIMIT 1);
-END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_admit(consumer text)
-RETURNS boolean
-LANGUAGE plpgsql
-SET enable_seqscan = on
-SET enable_sort = on
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  own       "postbox".queue_consumer;
-  older     text;
-  next_lane uuid;
-BEGIN
-  SELECT c.* INTO own
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-
-  IF NOT own.is_new AND own.may_replace IS NULL AND own.regroup_from IS NULL THEN
-    RETURN true;
-  ELSIF own.may_replace IS NOT NULL AND own.may_replace = "postbox".queue_find_older(consumer) THEN
-    RETURN false;
-  END IF;
-
-  PERFORM
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer
-  FOR UPDATE;
-
-  -- A migration can hold this lock for long. The next call then tries again.
-  SELECT c.* INTO own
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer
-  FOR UPDATE SKIP LOCKED;
-
-  IF NOT FOUND THEN
-    RETURN false;
-  END IF;
-
-  -- A backfill relies on the lanes in which it has found the events.
-  next_lane := own.regroup_from;
-  IF next_lane IS NOT NULL AND NOT own.is_backfilling THEN
-    next_lane := "postbox".queue_regroup(consumer, own.is_ordered, next_lane);
-  END IF;
-
-  IF own.is_new OR own.may_replace IS NOT NULL THEN
-    older := "postbox".queue_find_older(consumer);
-  END IF;
-
-  IF own.is_new AND older IS NULL THEN
-    PERFORM "postbox".queue_begin_inheritance(consumer);
-  END IF;
-
-  UPDATE "postbox".queue_consumer c
-  SET is_new = own.is_new AND older IS NOT NULL,
-    may_replace = older,
-    regroup_from = next_lane,
-    revision = c.revision + (older IS DISTINCT FROM own.may_replace)::integer
-  WHERE c.consumer = consumer;
-
-  RETURN older IS NULL AND next_lane IS NULL;
-END $body$;
 CREATE OR REPLACE FUNCTION "postbox".queue_record(lease "postbox".queue_lease)
 RETURNS text
 LANGUAGE plpgsql
@@ -9403,7 +3656,7 @@ DECLARE
   policy    "postbox".queue_consumer;
   dead      text;                                -- the state that this consumer's dead events get
   is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
-  reason    text;
+  failure   text;
 BEGIN
   policy := "postbox".queue_policy(lease.consumer, lease.worker);
   dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
@@ -9458,22 +3711,23 @@ BEGIN
   END IF;
 
   -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
-  reason := coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed');
+  failure := coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed');
 
   UPDATE "postbox".queue e
   SET attempts = e.attempts + 1,
-    error = reason,
+    error = failure,
     history = right(concat(e.history, chr(10), json_build_object(
       'at', (extract(epoch FROM now()) * 1000000)::bigint,
       'attempts', e.attempts + 1,
       'state', CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'retry' ELSE 'dead' END,
-      'error', left(split_part(reason, chr(10), 1), 300))), 8000),
+      'error', left(split_part(failure, chr(10), 1), 300))), 8000),
     retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
     state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
     last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
   WHERE e.consumer = lease.consumer AND e.lane = lease.lanes[1] AND e.id = lease.firsts[1];
   RETURN 'failure';
 END $body$;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_close(consumer text, leases tid[])
 RETURNS void
 LANGUAGE plpgsql
@@ -9595,6 +3849,862 @@ BEGIN
     END LOOP;
   END IF;
 END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_sweep(consumer text, worker uuid, held jsonb)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  lease    record;
+  term     interval;
+  closing  tid[] := '{}';
+BEGIN
+  SELECT c.lease_ms * interval '1 ms' INTO term
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- A live worker's lease is not even locked, because end_lease() terminates a session that holds that lock.
+  FOR lease IN
+    SELECT s.ctid, s.state, s.worker, s.is_overdue
+    FROM "postbox".queue_lease s
+    WHERE s.consumer = consumer
+      AND CASE
+        WHEN s.state <> 'open' THEN true
+        WHEN s.worker = worker THEN held -> s.id::text IS NULL
+        ELSE s.expires_at <= now() AND NOT EXISTS (
+          SELECT
+          FROM "postbox".queue_worker w
+          WHERE w.consumer = consumer AND w.id = s.worker AND w.seen_at > now() - greatest(term, interval '3 s'))
+      END
+    FOR UPDATE SKIP LOCKED
+  LOOP
+    IF lease.state <> 'open' THEN
+      closing := closing || lease.ctid;
+      CONTINUE;
+    END IF;
+
+    -- A slow handler may have rolled back just now. It gets a moment to report its outcome.
+    IF (lease.worker = worker) IS NOT TRUE AND NOT lease.is_overdue THEN
+      UPDATE "postbox".queue_lease s
+      SET is_overdue = true, expires_at = clock_timestamp() + least(term, interval '1 s')
+      WHERE s.ctid = lease.ctid;
+      CONTINUE;
+    END IF;
+
+    UPDATE "postbox".queue_lease s
+    SET state = CASE
+      WHEN s.worker = worker THEN 'released'
+      WHEN s.worker IS NULL THEN 'failed'
+      ELSE 'abandoned'
+    END
+    WHERE s.ctid = lease.ctid
+    RETURNING closing || s.ctid INTO closing;
+  END LOOP;
+
+  PERFORM "postbox".queue_close(consumer, closing);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".begin_lease(lease text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  address tid;
+  repeats boolean;
+  time_ms integer;
+  setting text;
+BEGIN
+  UPDATE "postbox".queue_lease s
+  SET state = 'done', ended_at = clock_timestamp(), started_by = pg_current_xact_id()
+  WHERE s.id = lease::uuid AND s.state = 'open'
+  RETURNING s.ctid, s.is_repeat, s.time_limit_ms INTO address, repeats, time_ms;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'lease % has ended', lease
+      USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
+  END IF;
+
+  -- SERIALIZABLE handlers would abort each other if finish_lease() read an index that this function writes. It
+  -- therefore gets the row's address.
+  setting := set_config('postbox.lease_row', address::text, true);
+
+  -- For publish().
+  IF repeats THEN
+    setting := set_config('postbox.is_repeat', 'on', true);
+  END IF;
+
+  -- A handler's role and search path end with its transaction. The worker changes the role back, because the handler's may
+  -- be unable to call finish_lease().
+  setting := set_config('postbox.role', current_setting('role'), true)
+    || set_config('postbox.search_path', current_setting('search_path'), true);
+
+  -- The server ends the transaction if its worker cannot; see frozen.sql. A shorter limit stays as it is.
+  IF time_ms IS NOT NULL THEN
+    FOREACH setting IN ARRAY '{idle_in_transaction_session_timeout, statement_timeout}'::text[] LOOP
+      IF current_setting(setting) = '0' OR current_setting(setting)::interval > time_ms * interval '1 ms' THEN
+        setting := set_config(setting, time_ms::text, true);
+      END IF;
+    END LOOP;
+  END IF;
+
+  -- A running statement would not notice that its worker has closed the connection, or has stopped reading the result. Some
+  -- systems refuse these settings. Linux appears as `x86_64-pc-linux-gnu`, or as `aarch64-linux`.
+  IF strpos(version(), '-linux') > 0 THEN
+    setting := set_config('client_connection_check_interval', '1000', true) || CASE
+      WHEN time_ms > 0 AND current_setting('tcp_user_timeout') = '0' THEN set_config('tcp_user_timeout', time_ms::text, true)
+    END;
+  END IF;
+
+  -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
+  setting := set_config('postbox.lease_done', lease, true);
+  EXECUTE $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT "postbox".queue_refuse_commit()$guard$;
+
+  RETURN true;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".finish_lease(lease text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  address   tid := nullif(current_setting('postbox.lease_row', true), '');
+  guard     refcursor := 'postbox_handler';
+  at_commit boolean := current_setting('postbox.finishes_at_commit', true) IS NOT DISTINCT FROM 'on';
+  path      text;
+BEGIN
+  -- The setting is missing if the handler has rolled back, and after RESET ALL.
+  IF address IS NULL THEN
+    SELECT s.ctid INTO address
+    FROM "postbox".queue_lease s
+    WHERE s.id = lease::uuid AND s.started_by = pg_current_xact_id_if_assigned();
+  ELSIF current_setting('postbox.lease_done', true) = lease
+    AND current_setting('search_path') = current_setting('postbox.search_path')
+    AND clock_timestamp() < now() + interval '100 ms'
+    AND NOT at_commit
+  THEN
+    -- A slower handler needs a new ended_at, because the next dispatch_leases() looks only for leases that have just ended.
+    CLOSE guard;
+    RETURN true;
+  ELSIF current_setting('transaction_read_only') = 'on' AND NOT at_commit THEN
+    PERFORM "postbox".queue_finish_at_commit(lease);
+    RETURN true;
+  ELSIF current_setting('search_path') <> current_setting('postbox.search_path', true) THEN
+    -- The session gets its own path back. Deferred triggers still need the handler's.
+    path := current_setting('search_path');
+    PERFORM set_config('search_path', current_setting('postbox.search_path'), false);
+    PERFORM set_config('search_path', path, true);
+  END IF;
+
+  UPDATE "postbox".queue_lease s
+  SET state = 'done', ended_at = clock_timestamp()
+  WHERE s.ctid = address AND s.id = lease::uuid;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'the transaction ended before the handler returned'
+      USING ERRCODE = 'PB014',
+      HINT = 'A handler must not commit or roll back. To undo its writes, let it fail.';
+  END IF;
+
+  IF NOT at_commit THEN
+    CLOSE guard;
+  END IF;
+  RETURN true;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_seize(lease uuid)
+RETURNS tid
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET lock_timeout = '1s'
+AS $body$
+DECLARE
+  address tid;
+BEGIN
+  FOR try IN 1..3 LOOP
+    BEGIN
+      SELECT s.ctid INTO address
+      FROM "postbox".queue_lease s
+      WHERE s.id = lease AND s.state = 'open'
+      FOR UPDATE;
+      RETURN address;
+    EXCEPTION WHEN lock_not_available THEN
+      PERFORM "postbox".queue_terminate(s.xmax)
+      FROM "postbox".queue_lease s
+      WHERE s.id = lease AND s.state = 'open';
+    END;
+  END LOOP;
+
+  RAISE EXCEPTION 'another transaction still holds lease %', lease
+    USING ERRCODE = 'lock_not_available';
+END $body$;
+
+CREATE OR REPLACE PROCEDURE "postbox".end_lease(lease text, outcome text, reason text, seconds double precision)
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  address tid;
+BEGIN
+  IF (outcome IN ('failed', 'deferred', 'dead', 'unhandled', 'ended')
+    AND seconds BETWEEN 0 AND 2592000) IS NOT TRUE
+  THEN
+    RAISE EXCEPTION 'the outcome % is unknown, or seconds is not 0 to 2592000 (30 days)', outcome
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  SET LOCAL enable_seqscan = off;
+
+  address := "postbox".queue_seize(lease::uuid);
+
+  UPDATE "postbox".queue_lease s
+  SET state = outcome,
+    error = left(coalesce(reason, 'the handler gave no reason'), 4000),
+    ended_at = clock_timestamp(),
+    retry_at = clock_timestamp() + seconds * interval '1 s'
+  WHERE s.ctid = address;
+  COMMIT;
+END $body$;
+
+CREATE OR REPLACE PROCEDURE "postbox".check_lease(lease text, INOUT is_lost boolean DEFAULT NULL)
+LANGUAGE plpgsql
+AS $body$
+BEGIN
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  SET LOCAL enable_seqscan = off;
+
+  -- The handler's transaction holds the row's lock. If the lock is free, that transaction has been rolled back.
+  PERFORM
+  FROM "postbox".queue_lease s
+  WHERE s.id = lease::uuid AND s.state = 'open'
+  FOR UPDATE SKIP LOCKED;
+
+  is_lost := FOUND OR NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_lease s
+    WHERE s.id = lease::uuid AND s.state = 'open');
+  COMMIT;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
+RETURNS TABLE (
+  lease          uuid,
+  event_id       uuid,
+  event_type     text,
+  aggregate_type text,
+  aggregate_id   text,
+  aggregate_seq  bigint,
+  schema_version integer,
+  content_type   text,
+  headers        json,
+  payload        bytea,
+  topic          text,
+  attempts       integer,
+  received_at    timestamptz
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  policy "postbox".queue_consumer;
+  room   integer := max;
+  types  jsonb;                                  -- see queue_types_of()
+  late   text[];                                 -- see queue_returning()
+  taken  integer := 0;
+BEGIN
+  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
+      USING ERRCODE = 'PB010',
+      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
+  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c.* INTO policy
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
+  PERFORM set_config('synchronous_commit', 'off', true);
+
+  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
+    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
+  END IF;
+
+  PERFORM "postbox".queue_settle(consumer);
+  PERFORM "postbox".queue_drop_kept(consumer);
+
+  IF random() < 0.01 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  IF policy.is_paused OR policy.paused_until > now() OR "postbox".queue_is_copy() THEN
+    RETURN;
+  END IF;
+
+  IF policy.event_types IS NOT NULL THEN
+    types := "postbox".queue_types_of(consumer, NULL);
+  END IF;
+
+  late := ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL));
+
+  IF late <> '{}' THEN
+    IF NOT "postbox".queue_inherit_page(consumer, late) THEN
+      RETURN;
+    END IF;
+
+    PERFORM "postbox".queue_return(consumer, late, max);
+  END IF;
+
+  IF policy.rate IS NOT NULL THEN
+    room := least(room, ("postbox".queue_allowance(consumer, policy.rate)).events);
+  END IF;
+
+  IF room > 0 THEN
+    RETURN QUERY
+    SELECT w.lease, (w.event).event_id, (w.event).event_type, (w.event).aggregate_type, (w.event).aggregate_id,
+      (w.event).aggregate_seq, (w.event).schema_version, (w.event).content_type, (w.event).headers, (w.event).payload,
+      (w.event).topic, (w.event).attempts, (w.event).received_at
+    FROM "postbox".queue_walk_lanes(policy, NULL, 1, '{}', 1, room, '-infinity', types, late) w;
+    GET DIAGNOSTICS taken = ROW_COUNT;
+  END IF;
+
+  IF policy.rate IS NOT NULL THEN
+    PERFORM "postbox".queue_spend(consumer, policy.rate, taken);
+  END IF;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".complete(lease uuid)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $body$
+DECLARE
+  taker   xid8;
+  address text;
+  repeats boolean;
+BEGIN
+  UPDATE "postbox".queue_lease s
+  SET state = 'done', ended_at = clock_timestamp()
+  WHERE s.id = lease AND s.state = 'open'
+  RETURNING s.taken_by, s.ctid, s.is_repeat INTO taker, address, repeats;
+
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'lease % has ended', lease
+      USING ERRCODE = 'PB009', HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
+  ELSIF taker = pg_current_xact_id() THEN
+    RAISE EXCEPTION 'take() is not committed yet'
+      USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
+  END IF;
+
+  -- For queue_readmit().
+  address := set_config('postbox.lease_row', address, true);
+
+  -- For publish().
+  IF repeats THEN
+    PERFORM set_config('postbox.is_repeat', 'on', true);
+  END IF;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_lease_heads(
+  policy       "postbox".queue_consumer,
+  worker       uuid,
+  types        jsonb,
+  max          integer,
+  due_from     timestamptz,
+  OUT events   text[],
+  OUT has_more boolean
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  addresses tid[];
+  lanes     uuid[];
+  heads     bigint[];
+  leases    uuid[];
+  ordinary  bigint;
+  repeats   integer[];                           -- the places of the lanes that begin with a repeat
+BEGIN
+  SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
+  INTO addresses, lanes, heads, leases
+  FROM (
+    SELECT l.ctid, l.lane, l.head
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = policy.consumer AND l.due_at BETWEEN due_from AND now()
+    ORDER BY l.due_at
+    LIMIT max
+    FOR NO KEY UPDATE SKIP LOCKED) due;
+
+  IF addresses IS NULL THEN
+    events := '{}';
+    has_more := false;
+    RETURN;
+  END IF;
+
+  -- This statement has a snapshot from after the locks. The payloads of a reply stay within 16 MiB.
+  SELECT count(*), bool_or(e.has_next), array_agg(e.object), array_agg(n) FILTER (WHERE e.is_repeat)
+  INTO ordinary, has_more, events, repeats
+  FROM generate_series(1, cardinality(lanes)) n
+  CROSS JOIN LATERAL (
+    SELECT e.is_repeat,
+      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
+        AS object,
+      (SELECT true
+       FROM "postbox".queue later
+       WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
+       ORDER BY later.id
+       LIMIT 1) IS TRUE AS has_next
+    FROM "postbox".queue e,
+      LATERAL (
+        SELECT leases[n] AS lease, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq::text,
+          e.schema_version, e.content_type, e.headers::text, e.topic, e.attempts, e.received_at,
+          coalesce(e.published_at, e.received_at) AS published_at, e.is_backfill, e.is_repeat) fields
+    WHERE e.consumer = policy.consumer AND e.lane = lanes[n] AND e.id BETWEEN heads[n] AND heads[n]
+      AND e.state IN ('new', 'suspect')
+      AND e.last_outcome IS DISTINCT FROM 'abandoned'
+      AND (types @> to_jsonb(e.event_type)) IS NOT FALSE
+      AND coalesce(octet_length(e.payload), 0) <= 16777216 / cardinality(lanes)
+    ORDER BY e.id
+    LIMIT 1) e;
+
+  IF ordinary < cardinality(lanes) THEN
+    events := NULL;
+    RETURN;
+  END IF;
+
+  INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, is_repeat, expires_at, time_limit_ms)
+  SELECT leases[n], policy.consumer, lanes[n:n], heads[n:n], heads[n:n], worker,
+    (n = ANY (repeats)) IS TRUE,
+    clock_timestamp() + policy.lease_ms * interval '1 ms',
+    (SELECT "postbox".queue_time_limit_ms(w.timeout_ms, policy.lease_ms)
+     FROM "postbox".queue_worker w
+     WHERE w.consumer = policy.consumer AND w.id = worker)
+  FROM generate_series(1, cardinality(lanes)) n;
+
+  UPDATE "postbox".queue_lane l
+  SET state = 'leased', due_at = NULL
+  WHERE l.ctid = ANY (addresses);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_prepare_worker(
+  policy    "postbox".queue_consumer,
+  worker    uuid,
+  max       integer,
+  OUT types jsonb,
+  OUT late  text[]
+)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  SELECT w.event_types, ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at))
+  INTO types, late
+  FROM "postbox".queue_worker w
+  WHERE w.consumer = policy.consumer AND w.id = worker AND w.revision = policy.revision;
+
+  IF NOT FOUND THEN
+    types := "postbox".queue_types_of(policy.consumer, worker);
+    PERFORM "postbox".queue_find_aside(policy.consumer);
+
+    UPDATE "postbox".queue_worker w
+    SET event_types = types, revision = policy.revision
+    WHERE w.consumer = policy.consumer AND w.id = worker
+    RETURNING ARRAY(SELECT * FROM "postbox".queue_returning(w.consumer, types, w.started_at)) INTO late;
+  END IF;
+
+  IF late = '{}' THEN
+    RETURN;
+  ELSIF "postbox".queue_inherit_page(policy.consumer, late) THEN
+    PERFORM "postbox".queue_return(policy.consumer, late, max);
+  ELSE
+    late := NULL;
+  END IF;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_lease_due(
+  policy      "postbox".queue_consumer,
+  worker      uuid,
+  concurrency integer,
+  held        text,
+  max         integer,
+  batch       integer,
+  due_from    timestamptz
+)
+RETURNS text[]
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  prepared record := "postbox".queue_prepare_worker(policy, worker, max);
+  types    jsonb := CASE WHEN policy.event_types IS NOT NULL THEN prepared.types END;
+BEGIN
+  IF prepared.late IS NULL THEN
+    RETURN '{}';
+  END IF;
+
+  RETURN ARRAY(
+    SELECT json_build_object(
+      'lease', w.lease,
+      'event_id', (w.event).event_id,
+      'event_type', (w.event).event_type,
+      'aggregate_type', (w.event).aggregate_type,
+      'aggregate_id', (w.event).aggregate_id,
+      'aggregate_seq', (w.event).aggregate_seq::text,
+      'schema_version', (w.event).schema_version,
+      'content_type', (w.event).content_type,
+      'headers', (w.event).headers::text,
+      'payload', encode((w.event).payload, 'hex'),
+      'topic', (w.event).topic,
+      'attempts', (w.event).attempts,
+      'received_at', (w.event).received_at,
+      'published_at', coalesce((w.event).published_at, (w.event).received_at),
+      'is_backfill', (w.event).is_backfill,
+      'is_repeat', (w.event).is_repeat)::text
+    FROM "postbox".queue_walk_lanes(policy, worker, concurrency, held, max, batch, due_from, types, prepared.late) w);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_serve(
+  consumer        text,
+  worker          uuid,
+  name            text,
+  concurrency     integer,
+  held            text,
+  max             integer,
+  batch           integer,
+  is_strict       boolean,                       -- unused; a call that began before the migration passes it
+  needs_heartbeat boolean,
+  OUT events      text,
+  OUT lease_ms    bigint,
+  OUT wait_ms     integer,
+  OUT seen_at     timestamptz,
+  OUT is_revised  boolean
+)
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+SET lock_timeout = '5s'
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  stored   record;
+  policy   "postbox".queue_consumer;
+  due_from timestamptz;
+  ended    tid[];
+  heads    record;
+  leased   text[];
+  allowed  record;
+BEGIN
+  IF (max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1 AND held IS NOT NULL) IS NOT TRUE THEN
+    RAISE EXCEPTION 'max must be 0 to 10000, batch 1 to 10000, concurrency at least 1, and held a JSON object'
+      USING ERRCODE = 'PB012';
+  END IF;
+
+  SELECT c AS policy, w.seen_at, w.due_from, w.revision, w.rate, w.event_types::jsonb AS types,
+    w.refused IS NOT NULL OR EXISTS (
+      SELECT
+      FROM "postbox".queue_unhandled u
+      WHERE u.consumer = consumer AND (w.event_types::jsonb @> to_jsonb(u.event_type)) IS NOT FALSE
+    ) AS needs_care
+  INTO stored
+  FROM "postbox".queue_consumer c
+  LEFT JOIN "postbox".queue_worker w ON w.consumer = consumer AND w.id = worker
+  WHERE c.consumer = consumer;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
+      USING ERRCODE = 'PB011',
+      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
+  END IF;
+
+  IF needs_heartbeat AND stored.seen_at IS NULL THEN
+    RETURN;
+  END IF;
+
+  policy := stored.policy;
+  policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
+  policy.rate := coalesce(stored.rate, policy.rate);
+  lease_ms := policy.lease_ms;
+  seen_at := stored.seen_at;
+  is_revised := seen_at IS NULL OR stored.revision <> policy.revision;
+
+  -- A new consumer may have got events that must return first.
+  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
+    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
+    stored.needs_care := true;
+  END IF;
+
+  -- After a recent heartbeat, close only the leases that have ended since. Otherwise, this call is a heartbeat.
+  IF max > 0 AND seen_at BETWEEN now() - interval '900 ms' AND now() THEN
+    due_from := stored.due_from;
+    ended := ARRAY(
+      SELECT s.ctid
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = consumer AND s.ended_at >= seen_at - interval '250 ms'
+      ORDER BY s.ended_at
+      FOR UPDATE SKIP LOCKED);
+
+    IF ended <> '{}' THEN
+      PERFORM "postbox".queue_close(consumer, ended);
+    END IF;
+  ELSE
+    PERFORM "postbox".queue_sweep(consumer, worker, held::jsonb);
+    due_from := "postbox".queue_heartbeat(consumer, worker, name, concurrency, held::jsonb);
+    PERFORM "postbox".queue_drop_kept(consumer);
+
+    IF seen_at IS NULL THEN
+      policy.rate := ("postbox".queue_policy(consumer, worker)).rate;
+    END IF;
+  END IF;
+
+  -- Under a rate, a worker gets only what it can start at once. Leases that it took ahead could start in a burst.
+  IF policy.rate IS NOT NULL AND max > 0 AND NOT policy.is_paused THEN
+    allowed := "postbox".queue_allowance(consumer, policy.rate);
+    max := least(max, allowed.events, concurrency - (SELECT count(*) FROM json_object_keys(held::json)));
+
+    leased := CASE
+      WHEN max > 0 THEN
+        "postbox".queue_lease_due(policy, worker, concurrency, held, max, least(batch, allowed.events / max), due_from)
+      ELSE '{}'
+    END;
+    PERFORM "postbox".queue_spend(consumer, policy.rate, cardinality(leased));
+
+    IF cardinality(leased) = allowed.events THEN
+      wait_ms := allowed.wait_ms;
+    ELSIF max > 0 AND leased = '{}' THEN
+      wait_ms := "postbox".queue_wait(consumer, held, due_from);
+    END IF;
+  ELSIF max > 0 AND NOT policy.is_paused THEN
+    IF batch = 1 AND NOT stored.needs_care AND (policy.event_types IS NULL OR stored.revision = policy.revision) THEN
+      heads := "postbox".queue_lease_heads(
+        policy, worker, CASE WHEN policy.event_types IS NOT NULL THEN stored.types END, max, due_from);
+      leased := heads.events;
+
+      IF cardinality(leased) < max AND NOT heads.has_more THEN
+        wait_ms := "postbox".queue_wait(consumer, held, due_from);
+      END IF;
+    END IF;
+
+    IF leased IS NULL THEN
+      leased := "postbox".queue_lease_due(policy, worker, concurrency, held, max, batch, due_from);
+
+      IF leased = '{}' THEN
+        wait_ms := "postbox".queue_wait(consumer, held, due_from);
+      END IF;
+    END IF;
+  END IF;
+
+  -- Expiry runs about once per 500 events, and occasionally while the queue is idle.
+  IF random() * 500 < coalesce(cardinality(leased), 0) + 1 THEN
+    PERFORM "postbox".queue_expire(consumer);
+  END IF;
+
+  events := concat('[', array_to_string(leased, ','), ']');
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".is_drained(consumer text)
+RETURNS boolean
+LANGUAGE sql STABLE
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+  SELECT c.is_paused
+    OR (c.paused_until > now()) IS TRUE
+    OR c.regroup_from IS NULL
+    AND (
+      SELECT l.due_at
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = $1 AND l.due_at <= now() + interval '100 ms'
+      ORDER BY l.due_at
+      LIMIT 1) IS NULL
+    AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = $1
+        AND (s.state <> 'open' OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = $1
+$body$;
+
+CREATE OR REPLACE FUNCTION "postbox".subscribe(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_column
+BEGIN
+  -- `main` is the name of the stream, and commands take either kind of name.
+  IF subscribe.consumer IS NULL
+    OR subscribe.consumer ~ '^$|^\s|\s$|[[:cntrl:]]'
+    OR subscribe.consumer = 'main'
+    OR octet_length(subscribe.consumer) > 100
+  THEN
+    RAISE EXCEPTION 'consumer is %, but must be a name of 1 to 100 bytes other than main',
+      quote_nullable(left(subscribe.consumer, 200))
+      USING ERRCODE = 'PB012', HINT = 'Use the name that the worker uses, without spaces around it.';
+  END IF;
+
+  -- The lower ids are for inherited events.
+  INSERT INTO "postbox".queue_receiver (consumer, last_id)
+  VALUES (subscribe.consumer, 100000000000)
+  ON CONFLICT DO NOTHING;
+
+  INSERT INTO "postbox".queue_consumer AS c
+    (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed, is_new)
+  VALUES (subscribe.consumer, 300, 1000, 300000, 5000, true, 'whole', true, true)
+  ON CONFLICT (consumer) DO UPDATE
+  SET is_subscribed = true
+  WHERE c.is_subscribed IS NOT TRUE;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_check_option(key text, value jsonb)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  -- The ranges are those of the configuration file.
+  lowest   bigint := CASE key WHEN 'lease_ms' THEN 100 WHEN 'timeout_ms' THEN 0 ELSE 1 END;
+  highest  bigint := CASE key
+    WHEN 'attempts_max' THEN 1000000
+    WHEN 'backoff_ms' THEN 86400000
+    WHEN 'backoff_max_ms' THEN 2592000000
+    WHEN 'lease_ms' THEN 3600000
+    WHEN 'timeout_ms' THEN 2000000000
+  END;
+  expected text;
+  is_valid boolean := false;
+  pattern  text;
+BEGIN
+  IF highest IS NOT NULL THEN
+    expected := format('a whole number from %s to %s', lowest, highest);
+    is_valid := substring(value::text FROM '^[0-9]{1,10}$')::bigint BETWEEN lowest AND highest;
+  ELSIF key = 'dead_blocks' THEN
+    expected := 'true or false';
+    is_valid := jsonb_typeof(value) = 'boolean';
+  ELSIF key = 'rate' THEN
+    expected := 'a number of events and a unit, such as 14/s, 3000/m or 500/h';
+    is_valid := value::text ~ '^(null|"([1-9][0-9]{0,5}|1000000)/[smh]")$';
+  ELSIF key = 'order' THEN
+    expected := 'arrival or none';
+    is_valid := value::text IN ('"arrival"', '"none"', 'null');
+  ELSIF key IN ('worker', 'process') THEN
+    expected := 'a UUID';
+    is_valid := value::text ~* '^"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}"$';
+  ELSIF key IN ('event_types', 'topics') THEN
+    expected := 'null, or an array of 1 to 1000 full names of up to 255 characters';
+    is_valid := jsonb_typeof(value) = 'null';
+
+    -- A pattern would match no event type, and so drop the events that it was meant for.
+    IF jsonb_typeof(value) = 'array' THEN
+      SELECT count(*) <= 1000 AND bool_and(
+        jsonb_typeof(item) = 'string'
+        AND length(name) BETWEEN 1 AND 255
+        AND name !~ '^[[:space:]]|[[:space:]]$'
+        AND (key = 'topics' OR name !~ '[*]|[#]$|(^|[.])>$')),
+        min(name) FILTER (WHERE key <> 'topics' AND name ~ '[*]|[#]$|(^|[.])>$')
+      INTO is_valid, pattern
+      FROM jsonb_array_elements(value) item, concat(item #>> '{}') name;
+    END IF;
+  ELSE
+    RAISE EXCEPTION 'unknown option %', quote_literal(left(key, 100))
+      USING ERRCODE = 'PB012',
+      HINT = 'Use event_types, topics, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, rate or order.';
+  END IF;
+
+  IF pattern IS NOT NULL THEN
+    RAISE EXCEPTION 'event_types must be full names, but % is a pattern', quote_literal(left(pattern, 200))
+      USING ERRCODE = 'PB012', HINT = 'List each event type, or leave the key out to get all types.';
+  ELSIF is_valid IS NOT TRUE THEN
+    RAISE EXCEPTION '% must be %, but is %', key, expected, left(value::text, 200)
+      USING ERRCODE = 'PB012';
+  END IF;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".declare_consumer(consumer text, options text DEFAULT '{}')
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given    jsonb := "postbox".queue_parse_options(options);
+  worker   uuid := given ->> 'worker';
+  shared   jsonb := CASE WHEN worker IS NULL THEN given END;
+  new_name text;
+  now_us   bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  IF worker IS NOT NULL AND given -> 'lease_ms' IS NOT NULL THEN
+    RAISE EXCEPTION 'a worker cannot set lease_ms, which holds for the whole consumer'
+      USING ERRCODE = 'PB012', HINT = 'Declare it without the key worker.';
+  END IF;
+
+  SELECT c.renamed_to INTO new_name
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  -- An old replica must still start. It gets no events.
+  IF new_name IS NOT NULL THEN
+    RAISE WARNING 'consumer % was %', consumer,
+      CASE new_name WHEN consumer THEN 'moved to another database' ELSE 'renamed to ' || new_name END;
+    RETURN;
+  END IF;
+
+  IF NOT FOUND OR NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    PERFORM "postbox".subscribe(consumer);
+  END IF;
+
+  UPDATE "postbox".queue_consumer c
+  SET revision = c.revision + 1,
+    attempts_max = coalesce((shared -> 'attempts_max')::integer, c.attempts_max),
+    backoff_ms = coalesce((shared -> 'backoff_ms')::bigint, c.backoff_ms),
+    backoff_max_ms = coalesce((shared -> 'backoff_max_ms')::bigint, c.backoff_max_ms),
+    lease_ms = coalesce((shared -> 'lease_ms')::bigint, c.lease_ms),
+    dead_blocks = coalesce((shared -> 'dead_blocks')::boolean, c.dead_blocks),
+    rate = CASE WHEN shared -> 'rate' IS NULL THEN c.rate ELSE shared ->> 'rate' END,
+    may_replace = CASE WHEN worker IS NOT NULL THEN c.may_replace END,
+    event_types = (
+      SELECT jsonb_agg(DISTINCT name)
+      FROM jsonb_array_elements_text(
+        coalesce(c.event_types, '[]')::jsonb || coalesce(given ->> 'event_types', '[]')::jsonb) name)
+  WHERE c.consumer = consumer;
+
+  -- A worker has 15 seconds for its first heartbeat.
+  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  VALUES (
+    consumer, coalesce(worker, gen_random_uuid()), CASE WHEN worker IS NULL THEN 'sql' ELSE 'worker' END,
+    given - 'worker', now_us, now_us, now_us + CASE WHEN worker IS NULL THEN 0 ELSE 15000000 END)
+  ON CONFLICT ON CONSTRAINT queue_declaration_pkey DO UPDATE
+  SET options = excluded.options,
+    declared_us = excluded.declared_us,
+    live_until_us = excluded.live_until_us,
+    replaced_us = NULL;
+
+  PERFORM "postbox".queue_choose_order(consumer);
+END $body$;
+
 CREATE OR REPLACE PROCEDURE "postbox".dispatch_leases(
   consumer     text,
   worker       text,
@@ -9647,8 +4757,7 @@ BEGIN
       SET LOCAL synchronous_commit = off;
     END IF;
 
-    served := "postbox".queue_serve(
-      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
+    served := "postbox".queue_serve(consumer, worker::uuid, name, concurrency, held, max, batch, true, skips_downtime);
     events := served.events;
     EXIT WHEN events IS NOT NULL;
 
@@ -9720,258 +4829,482 @@ BEGIN
     ',"warnings":' || warnings::text, '}');
   COMMIT;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".queue_wake(consumer text)
+
+CREATE OR REPLACE FUNCTION "postbox".queue_predict_death(lease uuid, outcome text)
 RETURNS boolean
 LANGUAGE plpgsql
 SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
 AS $body$
-#variable_conflict use_variable
 DECLARE
-  rests_at timestamptz;
+  address tid;
+  is_dead boolean;
 BEGIN
-  FOR rests_at IN
-    SELECT r.rests_at
-    FROM "postbox".queue_resting(consumer) r
-    WHERE NOT "postbox".queue_may_rest(consumer, r.event_type, r.schema_version)
-  LOOP
-    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
-    UPDATE "postbox".queue_lane
-    SET due_at = now()
-    WHERE ctid = ANY (ARRAY(
-      SELECT l.ctid
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = consumer AND l.due_at BETWEEN rests_at AND rests_at
-      ORDER BY l.due_at
-      LIMIT 1000
-      FOR UPDATE SKIP LOCKED));
-  END LOOP;
+  -- This waits for a commit that is still in flight, and may apply the events.
+  address := "postbox".queue_seize(lease);
 
-  RETURN FOUND;
+  SELECT CASE
+    WHEN outcome = 'ended' THEN true
+    WHEN outcome = 'deferred' THEN false
+    WHEN cardinality(s.lanes) > 1 OR s.firsts[1] < s.lasts[1] THEN false
+    WHEN outcome = 'unhandled' AND c.event_types IS NOT NULL THEN false
+    WHEN outcome = 'dead' THEN true
+    ELSE c.attempts_max <= (
+      SELECT e.attempts + 1
+      FROM "postbox".queue e
+      WHERE e.consumer = s.consumer AND e.lane = s.lanes[1] AND e.id = s.firsts[1])
+  END INTO is_dead
+  FROM "postbox".queue_lease s
+  CROSS JOIN "postbox".queue_policy(s.consumer, s.worker) c
+  WHERE s.ctid = address;
+
+  RETURN is_dead IS TRUE;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".take(consumer text, max integer DEFAULT 1)
-RETURNS TABLE (
-  lease          uuid,
-  event_id       uuid,
-  event_type     text,
-  aggregate_type text,
-  aggregate_id   text,
-  aggregate_seq  bigint,
-  schema_version integer,
-  content_type   text,
-  headers        json,
-  payload        bytea,
-  topic          text,
-  attempts       integer,
-  received_at    timestamptz
+
+CREATE OR REPLACE PROCEDURE "postbox".fail_lease(
+  lease         text,
+  kind          text,
+  code          text,
+  number        integer,
+  reason        text,
+  seconds       double precision,
+  INOUT outcome text DEFAULT NULL,
+  INOUT note    text DEFAULT NULL,
+  INOUT is_dead boolean DEFAULT NULL
 )
+LANGUAGE plpgsql
+AS $body$
+DECLARE
+  delay     double precision := 0.02;
+  conflicts bigint;
+BEGIN
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+
+  -- The commit of end_lease() flushes this transaction too.
+  SET LOCAL synchronous_commit = off;
+
+  IF (kind IN ('not_begun', 'ended', 'stale', 'later', 'pause', 'permanent', 'unhandled', 'error', 'external')) IS NOT TRUE THEN
+    RAISE EXCEPTION 'the kind % is unknown', quote_nullable(kind)
+      USING ERRCODE = 'PB012';
+
+  ELSIF kind = 'not_begun' THEN
+    outcome := 'deferred';
+
+  ELSIF kind = 'external' THEN
+    -- Nothing was rolled back, so no retry is free.
+    outcome := 'failed';
+
+  ELSIF kind = 'ended' OR code = 'PB014' THEN
+    outcome := 'ended';
+
+  ELSIF code IN ('40001', '40P01') THEN
+    -- Another transaction has won, so this never uses an attempt. is_drained() still waits for the longer delay.
+    outcome := 'deferred';
+    conflicts := "postbox".queue_count_conflict(lease::uuid);
+    delay := CASE WHEN conflicts < 50 THEN delay ELSE 0.1 END;
+    note := CASE WHEN conflicts % 50 = 0 THEN format('the event has had %s conflicts', conflicts) END;
+
+  ELSIF kind = 'stale' THEN
+    -- The handler may expect a version that never returns, so each attempt has only five free retries.
+    conflicts := "postbox".queue_count_conflict(lease::uuid);
+    outcome := CASE WHEN conflicts % 6 = 0 THEN 'failed' ELSE 'deferred' END;
+
+  ELSIF kind = 'later' THEN
+    outcome := 'deferred';
+    delay := least(greatest(seconds, 0), 2592000);
+
+    IF "postbox".queue_postpone(lease::uuid, code, delay) THEN
+      delay := 0;
+    END IF;
+
+  ELSIF kind = 'pause' THEN
+    outcome := 'deferred';
+    delay := 0;
+    PERFORM "postbox".queue_pause(lease::uuid, least(greatest(seconds, 0), 2592000), reason);
+
+  ELSIF kind = 'permanent' THEN
+    outcome := 'dead';
+
+  ELSIF kind = 'unhandled' THEN
+    outcome := 'unhandled';
+    PERFORM "postbox".queue_note_refusal(lease::uuid);
+
+  ELSE
+    outcome := 'failed';
+    note := "postbox".queue_timeout_hint(lease::uuid, code);
+  END IF;
+
+  -- A sweep locks a lease before its events, so release the event that this transaction may have locked.
+  COMMIT;
+  SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+  SET LOCAL synchronous_commit = off;
+
+  -- After end_lease(), any worker's sweep may delete the lease.
+  is_dead := "postbox".queue_predict_death(lease::uuid, outcome);
+
+  reason := coalesce(left(reason, 3700) || '; ' || note, reason, note);
+  CALL "postbox".end_lease(lease, outcome, reason, delay);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_resolve(consumer text, lane uuid, id bigint, verb text)
+RETURNS integer
 LANGUAGE plpgsql
 SET enable_seqscan = off
 SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
 SET plan_cache_mode = force_generic_plan
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  policy  record;
-  this    record;                                -- the current lane
-  event   "postbox".queue;
-  room    integer := max;                        -- how many more events fit into the batch
-  bytes   bigint := 0;
-  runs    integer := 0;                          -- the number of lanes in the batch
-  lanes   uuid[];
-  firsts  bigint[];
-  lasts   bigint[];
-  types   jsonb;                                 -- see queue_types_of()
-  late    text[];                                -- see queue_returning()
-  passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over
-  taken   integer := 0;
-  repeats boolean;                               -- whether the batch's events are repeats
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.lane, l.head
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
+  last_id   bigint;
+  is_leased boolean;
+  event     record;
+  changed   integer := 1;
 BEGIN
-  IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
-      USING ERRCODE = 'PB010',
-      HINT = 'Call it in autocommit mode, or between BEGIN ISOLATION LEVEL READ COMMITTED and COMMIT.';
-  ELSIF (max BETWEEN 1 AND 10000) IS NOT TRUE THEN
-    RAISE EXCEPTION 'max is %, but must be 1 to 10000', max
-      USING ERRCODE = 'PB012';
-  END IF;
+  SELECT r.last_id INTO STRICT last_id
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE;
 
-  SELECT c.lease_ms, c.is_paused, c.paused_until, c.event_types, c.is_new, c.may_replace, c.regroup_from, c.rate INTO policy
-  FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer;
-  IF NOT FOUND THEN
-    RAISE EXCEPTION 'there is no consumer %', quote_nullable(consumer)
-      USING ERRCODE = 'PB011',
-      HINT = 'Use the name of a table [receive.NAME], and run `postbox migrate` with that configuration.';
-  END IF;
+  SELECT l.state = 'leased' INTO is_leased
+  FROM "postbox".queue_lane l
+  WHERE l.consumer = consumer AND l.lane = lane
+  FOR UPDATE;
 
-  -- The handler's commit flushes this transaction too. If a server crash loses it, the next take() repeats its work.
-  PERFORM set_config('synchronous_commit', 'off', true);
+  -- An event that has stepped aside keeps its place until a newer one overtakes it.
+  SELECT e.state, e.is_raw, e.aggregate_seq,
+    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome = 'unhandled' AS has_place
+  INTO event
+  FROM "postbox".queue e
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  IF policy.is_new OR policy.may_replace IS NOT NULL OR policy.regroup_from IS NOT NULL THEN
-    policy.is_paused := NOT "postbox".queue_admit(consumer) OR policy.is_paused;
-  END IF;
+  IF NOT FOUND OR event.has_place AND is_leased THEN
+    RETURN 0;
+  ELSIF verb = 'discard' THEN
+    UPDATE "postbox".queue e
+    SET state = 'discarded'
+    WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+  ELSIF event.has_place OR event.is_raw THEN
+    -- An undecodable message goes back to the receiver.
+    UPDATE "postbox".queue e
+    SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, reason = NULL, attempts = 0, retry_at = NULL
+    WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  PERFORM "postbox".queue_settle(consumer);
-  PERFORM "postbox".queue_drop_kept(consumer);
-
-  IF random() < 0.01 THEN
-    PERFORM "postbox".queue_expire(consumer);
-  END IF;
-
-  IF policy.is_paused OR policy.paused_until > now() OR "postbox".queue_is_copy() THEN
-    RETURN;
-  END IF;
-
-  IF policy.event_types IS NOT NULL THEN
-    types := "postbox".queue_types_of(consumer, NULL);
-  END IF;
-
-  late := ARRAY(SELECT * FROM "postbox".queue_returning(consumer, types, NULL));
-
-  IF late <> '{}' THEN
-    IF NOT "postbox".queue_inherit_page(consumer, late) THEN
-      RETURN;
+    IF event.state = 'aside' THEN
+      PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[id]);
     END IF;
+  ELSIF event.state = 'early' THEN
+    -- A retry of an early event gives up the missing numbers before it.
+    changed := "postbox".queue_promote(consumer, lane, event.aggregate_seq, last_id);
 
-    PERFORM "postbox".queue_return(consumer, late, max);
+    UPDATE "postbox".queue_receiver r
+    SET last_id = last_id + changed
+    WHERE r.consumer = consumer;
+  ELSE
+    -- The lane may have moved past a skipped or discarded event, so the event joins the lane's end.
+    PERFORM "postbox".queue_append(consumer, lane, id);
   END IF;
 
-  IF policy.rate IS NOT NULL THEN
-    room := least(room, ("postbox".queue_allowance(consumer, policy.rate)).events);
+  IF event.has_place THEN
+    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
   END IF;
 
-  OPEN due;
-  WHILE room > 0 AND passes > 0 LOOP
-    FETCH due INTO this;
-    EXIT WHEN NOT FOUND;
-    passed := NULL;
-
-    IF late <> '{}' THEN
-      PERFORM "postbox".queue_return_lane(consumer, this.lane, late);
-      this.head := 0;
-    END IF;
-
-    FOR event IN
-      SELECT e.*
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT room
-    LOOP
-      EXIT WHEN event.state = 'dead';
-
-      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
-        passed := event.id;
-        EXIT;
-      END IF;
-
-      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB. Repeats do not
-      -- share a transaction with first deliveries.
-      bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216 OR event.is_repeat <> repeats) THEN
-        room := 0;
-        EXIT;
-      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
-        runs := runs + 1;
-        lanes[runs] := this.lane;
-        firsts[runs] := event.id;
-        lease := coalesce(lease, gen_random_uuid());
-      END IF;
-      lasts[runs] := event.id;
-      repeats := event.is_repeat;
-
-      event_id := event.event_id;
-      event_type := event.event_type;
-      aggregate_type := event.aggregate_type;
-      aggregate_id := event.aggregate_id;
-      aggregate_seq := event.aggregate_seq;
-      schema_version := event.schema_version;
-      content_type := event.content_type;
-      headers := event.headers;
-      payload := event.payload;
-      topic := event.topic;
-      attempts := event.attempts;
-      received_at := event.received_at;
-      RETURN NEXT;
-
-      taken := taken + 1;
-      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-      EXIT WHEN room = 0;
-    END LOOP;
-
-    IF this.lane = lanes[runs] THEN
-      UPDATE "postbox".queue_lane l
-      SET due_at = NULL
-      WHERE l.consumer = consumer AND l.lane = this.lane;
-    ELSIF passed IS NOT NULL THEN
-      passes := passes - 1;
-
-      -- Only a new cursor sees the lane's next event.
-      IF "postbox".queue_pass_over(consumer, this.lane, passed, NULL) THEN
-        CLOSE due;
-        OPEN due;
-      END IF;
-    ELSIF room > 0 THEN
-      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-      PERFORM "postbox".queue_advance(consumer, ARRAY[this.lane]);
-    END IF;
-  END LOOP;
-  CLOSE due;
-
-  IF policy.rate IS NOT NULL THEN
-    PERFORM "postbox".queue_spend(consumer, policy.rate, taken);
-  END IF;
-
-  IF runs > 0 THEN
-    INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, is_repeat, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, repeats, clock_timestamp() + policy.lease_ms * interval '1 ms');
-  END IF;
+  PERFORM pg_notify('postbox_queue', consumer);
+  RETURN changed;
 END $body$;
-CREATE OR REPLACE FUNCTION "postbox".complete(lease uuid)
+
+CREATE OR REPLACE FUNCTION "postbox".queue_wants_all(consumer text, counts_replaced boolean)
+RETURNS boolean
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  RETURN (
+    SELECT bool_or(list = 'null')
+      OR bool_or(list IS NULL AND d.kind IN ('file', 'option'))
+        AND NOT bool_or(list IS NOT NULL AND d.kind IN ('worker', 'sql'))
+    FROM "postbox".queue_declaration d, jsonb_extract_path(d.options::jsonb, 'event_types') list
+    WHERE d.consumer = consumer AND (counts_replaced OR d.replaced_us IS NULL)
+  ) IS TRUE;
+END $body$;
+GRANT EXECUTE ON FUNCTION "postbox".queue_wants_all(text, boolean) TO PUBLIC;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_types_of(consumer text, worker uuid)
+RETURNS jsonb
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own           jsonb;
+  has_more      boolean;                         -- the queue can have types that the present lists lack
+  is_configured boolean;                         -- a file or SQL has a list
+BEGIN
+  SELECT d.options::jsonb -> 'event_types' INTO own
+  FROM "postbox".queue_declaration d
+  WHERE d.consumer = consumer AND d.declarer = worker;
+
+  IF own IS NOT NULL THEN
+    RETURN nullif(own, 'null');
+  END IF;
+
+  SELECT bool_or(d.kind = 'worker' OR d.replaced_us IS NOT NULL),
+    bool_or(d.kind <> 'worker' AND d.options::jsonb -> 'event_types' IS NOT NULL)
+  INTO has_more, is_configured
+  FROM "postbox".queue_declaration d
+  WHERE d.consumer = consumer;
+
+  IF has_more IS NOT TRUE OR worker IS NOT NULL AND NOT is_configured OR "postbox".queue_wants_all(consumer, false) THEN
+    RETURN NULL;
+  END IF;
+
+  RETURN (
+    SELECT jsonb_agg(DISTINCT name)
+    FROM "postbox".queue_declaration d, jsonb_array_elements(nullif(d.options::jsonb -> 'event_types', 'null')) name
+    WHERE d.consumer = consumer AND (d.kind = 'worker' OR d.replaced_us IS NULL));
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".set_consumer(consumer text, options text)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  given     jsonb := "postbox".queue_parse_options(options);
+  types     jsonb := given -> 'event_types';
+  missing   jsonb := given;                      -- what the existing declarations cannot express
+  list      record;
+  is_enough boolean;
+  discarded bigint := 0;
+  now_us    bigint := extract(epoch FROM clock_timestamp()) * 1000000;
+BEGIN
+  IF given = '{}' OR given - 'event_types' - 'topics' <> '{}' OR 'null' IN (types, given -> 'topics') THEN
+    RAISE EXCEPTION 'the options must have a list in event_types or topics, and no other key'
+      USING ERRCODE = 'PB012', HINT = 'declare_consumer() sets the policy, and can ask for all types or topics.';
+  END IF;
+
+  PERFORM
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer AND c.renamed_to IS NULL
+  FOR UPDATE;
+
+  IF NOT FOUND THEN
+    RAISE EXCEPTION 'there is no consumer %', quote_nullable(left(consumer, 200))
+      USING ERRCODE = 'PB011', HINT = 'In a migration that also runs on new databases, call declare_consumer() first.';
+  END IF;
+
+  FOR list IN SELECT * FROM jsonb_each(given) LOOP
+    UPDATE "postbox".queue_declaration d
+    SET options = jsonb_set(d.options::jsonb, ARRAY[list.key], (
+      SELECT coalesce(jsonb_agg(name), '[]')
+      FROM jsonb_array_elements(list.value) name
+      WHERE d.options::jsonb -> list.key = 'null' OR d.options::jsonb -> list.key @> name))
+    WHERE d.consumer = consumer AND (d.options::jsonb -> list.key IS NOT NULL OR d.replaced_us IS NOT NULL);
+
+    -- A declaration in SQL outlasts every later file, so none is added if the others already give this list.
+    SELECT jsonb_agg(name) @> list.value
+      AND (bool_or(d.kind IN ('worker', 'sql') AND name IS NOT NULL)
+        OR NOT bool_or(d.kind IN ('file', 'option') AND d.options::jsonb -> list.key IS NULL))
+    INTO is_enough
+    FROM "postbox".queue_declaration d
+    LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
+    WHERE d.consumer = consumer AND (list.key = 'event_types' OR d.replaced_us IS NULL);
+
+    missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
+  END LOOP;
+
+  -- The routes of an earlier file would still bring events under these topics.
+  UPDATE "postbox".queue_declaration d
+  SET options = d.options::jsonb - 'routes'
+  WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration other
+    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL);
+
+  INSERT INTO "postbox".queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+  SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
+  WHERE missing <> '{}';
+
+  UPDATE "postbox".queue_consumer c
+  SET revision = c.revision + 1, event_types = coalesce(types::text, c.event_types)
+  WHERE c.consumer = consumer;
+
+  IF types IS NOT NULL THEN
+    -- Workers wait for this lock until the caller commits, so it is taken only if necessary.
+    PERFORM "postbox".queue_lock_counter(consumer)
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type);
+
+    -- The kept events of new types stay.
+    UPDATE "postbox".queue e
+    SET state = 'discarded', reason = 'type_removed', error = 'its type was removed from the consumer', discarded_by = NULL
+    WHERE e.consumer = consumer AND e.state = 'aside' AND e.reason = 'no_handler' AND NOT types @> to_jsonb(e.event_type);
+    GET DIAGNOSTICS discarded = ROW_COUNT;
+
+    DELETE FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND NOT types @> to_jsonb(u.event_type) AND u.inherit_through IS NULL AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type = u.event_type);
+  END IF;
+
+  INSERT INTO "postbox".queue_operation (verb, consumer, selection, events, who)
+  VALUES ('set', consumer, given, discarded, current_user);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_drop_kept(consumer text)
 RETURNS void
 LANGUAGE plpgsql
 SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
 AS $body$
+#variable_conflict use_variable
 DECLARE
-  taker   xid8;
-  address text;
-  repeats boolean;
+  events_max CONSTANT integer := 5000;
+
+  -- A variable would otherwise take the collation of the argument, and not that of the index.
+  this    text COLLATE "default";
+  dropped uuid[];
 BEGIN
-  UPDATE "postbox".queue_lease s
-  SET state = 'done', ended_at = clock_timestamp()
-  WHERE s.id = lease AND s.state = 'open'
-  RETURNING s.taken_by, s.ctid, s.is_repeat INTO taker, address, repeats;
+  FOR this IN
+    SELECT u.event_type
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer
+      AND u.aside_at IS NOT NULL
+      AND NOT "postbox".queue_is_new_type(u.event_type)
+      AND NOT "postbox".queue_wants(u.consumer, u.event_type)
+  LOOP
+    PERFORM "postbox".queue_lock_counter(consumer);
+
+    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
+    WITH deleted AS (
+      DELETE FROM "postbox".queue
+      WHERE ctid = ANY (ARRAY(
+        SELECT e.ctid
+        FROM "postbox".queue e
+        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
+          AND e.reason IS DISTINCT FROM 'no_handler'
+        ORDER BY e.event_type
+        LIMIT events_max
+        FOR UPDATE SKIP LOCKED))
+      RETURNING event_id)
+    SELECT coalesce(array_agg(d.event_id), '{}') INTO dropped
+    FROM deleted d;
+
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    SELECT consumer, unnest(dropped), this
+    ON CONFLICT DO NOTHING;
+
+    PERFORM "postbox".queue_count(consumer, 0, cardinality(dropped));
+
+    DELETE FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = this AND (
+      SELECT e.id
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
+      ORDER BY e.event_type
+      LIMIT 1) IS NULL;
+  END LOOP;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_pass_over(consumer text, lane uuid, id bigint, report text)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  event       record;
+  listed      jsonb;
+  takers      record;
+  may_wait    boolean;
+  steps_aside boolean := false;
+  rests       boolean;
+BEGIN
+  SELECT e.ctid, e.event_id, e.event_type, e.schema_version INTO event
+  FROM "postbox".queue e
+  WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
   IF NOT FOUND THEN
-    RAISE EXCEPTION 'lease % has ended', lease
-      USING ERRCODE = 'PB009', HINT = 'Roll back. Call complete() once for each lease, first in the transaction.';
-  ELSIF taker = pg_current_xact_id() THEN
-    RAISE EXCEPTION 'take() is not committed yet'
-      USING ERRCODE = 'PB010', HINT = 'Commit after take(), then begin the handler''s transaction.';
+    RETURN true;
   END IF;
 
-  -- For queue_readmit().
-  address := set_config('postbox.lease_row', address, true);
+  takers := "postbox".queue_find_takers(consumer, event.event_type, event.schema_version);
 
-  -- For publish().
-  IF repeats THEN
-    PERFORM set_config('postbox.is_repeat', 'on', true);
+  IF takers.has_taker AND report IS NULL THEN
+    RETURN false;
   END IF;
+
+  IF NOT "postbox".queue_wants(consumer, event.event_type) THEN
+    IF "postbox".queue_is_new_type(event.event_type) THEN
+      UPDATE "postbox".queue e
+      SET state = 'aside', reason = 'new_type', retry_at = NULL, last_outcome = NULL,
+        error = 'its type is new, so it is kept for a handler'
+      WHERE e.ctid = event.ctid;
+
+      PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
+      PERFORM "postbox".queue_note_kept(consumer, ARRAY[event.event_type]);
+      RETURN true;
+    END IF;
+
+    DELETE FROM "postbox".queue e
+    WHERE e.ctid = event.ctid;
+
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    VALUES (consumer, event.event_id, left(event.event_type, 255))
+    ON CONFLICT ON CONSTRAINT queue_ignored_pkey DO UPDATE
+    SET ignored_at = now();
+
+    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
+    PERFORM "postbox".queue_count(consumer, 0, 1);
+    RETURN true;
+  END IF;
+
+  -- If a worker has declared the type, only the event's version lacks a handler, and the event keeps waiting.
+  IF NOT takers.has_handler AND length(event.event_type) BETWEEN 1 AND 255 THEN
+    SELECT nullif(c.event_types, '[]') INTO listed
+    FROM "postbox".queue_consumer c
+    WHERE c.consumer = consumer;
+
+    -- A file's first list must not hold up the consumer for each other type that the earlier file let in.
+    may_wait := (listed @> to_jsonb(event.event_type)) IS NOT FALSE OR "postbox".queue_wants_all(consumer, false);
+    steps_aside := "postbox".queue_note_unhandled(
+      consumer, event.event_type, lane, id, report IS NOT NULL OR takers.gets_type, may_wait);
+  END IF;
+
+  UPDATE "postbox".queue e
+  SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
+    reason = CASE WHEN steps_aside THEN 'no_handler' END,
+    retry_at = now(),
+    last_outcome = 'unhandled',
+    error = CASE
+      WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
+      WHEN report IS NOT NULL THEN report
+      WHEN takers.has_handler THEN format('no running worker has a handler for version %s of this type', event.schema_version)
+      ELSE 'no running worker has a handler for this type'
+    END
+  WHERE e.ctid = event.ctid;
+
+  IF steps_aside THEN
+    PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
+    RETURN true;
+  END IF;
+
+  rests := "postbox".queue_may_rest(consumer, event.event_type, event.schema_version) AND NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = event.event_type AND u.lane = lane AND u.id = id
+      AND NOT takers.has_handler);
+
+  UPDATE "postbox".queue_lane l
+  SET head = id,
+    state = CASE WHEN rests THEN 'resting' ELSE 'scheduled' END,
+    due_at = CASE WHEN rests THEN 'infinity' ELSE now() + interval '5 s' END,
+    missing_type = CASE WHEN rests THEN event.event_type END,
+    missing_version = CASE WHEN rests THEN event.schema_version END
+  WHERE l.consumer = consumer AND l.lane = lane;
+  RETURN true;
 END $body$;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_mark_overtaken(consumer text, lane uuid, applied bigint)
 RETURNS void
 LANGUAGE plpgsql
@@ -10014,6 +5347,340 @@ BEGIN
   WHERE e.consumer = consumer AND e.lane = lane AND e.id > coalesce(marked, 0) AND e.id < applied
     AND concat(e.state) = 'aside';
 END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_return_lane(consumer text, lane uuid, types text[])
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_id bigint;
+  has_late boolean;
+BEGIN
+  -- concat() keeps the planner from choosing queue_aside, in which it would read the entries of all lanes.
+  WITH returned AS (
+    UPDATE "postbox".queue e
+    SET state = CASE e.last_outcome WHEN 'overtaken' THEN 'skipped' ELSE 'suspect' END,
+      reason = NULL,
+      retry_at = NULL,
+      last_outcome = nullif(e.last_outcome, 'unhandled'),
+      error = CASE e.last_outcome
+        WHEN 'overtaken' THEN 'the event is late, because its aggregate moved on while it had no handler; hint: retry it if '
+          || 'the handler accepts that order, and discard it otherwise'
+      END
+    WHERE e.consumer = consumer AND e.lane = lane AND concat(e.state) = 'aside' AND e.event_type = ANY (types)
+    RETURNING e.id, e.state)
+  SELECT min(r.id) FILTER (WHERE r.state = 'suspect'), bool_or(r.state = 'skipped') INTO first_id, has_late
+  FROM returned r;
+
+  IF first_id IS NOT NULL THEN
+    PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[first_id]);
+  END IF;
+
+  IF has_late THEN
+    INSERT INTO "postbox".queue_counter AS c (consumer, late_at)
+    VALUES (consumer, now())
+    ON CONFLICT ON CONSTRAINT queue_counter_pkey DO UPDATE
+    SET late_at = now()
+    WHERE c.late_at IS DISTINCT FROM now();
+  END IF;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_return(consumer text, types text[], max integer)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
+  unhandled  record;
+  lanes      uuid[];
+  this       uuid;
+BEGIN
+  -- A receiver may be adding one of the lanes, and waiting for another that the caller has locked.
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  UPDATE "postbox".queue_lane
+  SET due_at = now()
+  WHERE ctid = ANY (ARRAY(
+    SELECT l.ctid
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at > now() AND l.due_at <= now() + interval '6 s' AND (
+      SELECT e.last_outcome = 'unhandled' AND e.event_type = ANY (types)
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id = l.head)
+    ORDER BY l.due_at
+    FOR UPDATE SKIP LOCKED));
+
+  FOR unhandled IN
+    SELECT u.ctid, u.event_type, u.return_from
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = ANY (types)
+  LOOP
+    lanes := ARRAY(
+      SELECT DISTINCT ON (e.event_type, e.lane) e.lane
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside'
+        AND (e.event_type, e.lane) >= (unhandled.event_type, coalesce(unhandled.return_from, first_lane))
+        AND e.event_type <= unhandled.event_type
+      ORDER BY e.event_type, e.lane
+      LIMIT max + 1);
+
+    FOREACH this IN ARRAY lanes[:max] LOOP
+      PERFORM
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = consumer AND l.lane = this AND l.state <> 'leased'
+      FOR UPDATE SKIP LOCKED;
+
+      IF FOUND OR NOT EXISTS (
+        SELECT
+        FROM "postbox".queue_lane l
+        WHERE l.consumer = consumer AND l.lane = this
+      ) THEN
+        PERFORM "postbox".queue_return_lane(consumer, this, types);
+      END IF;
+    END LOOP;
+
+    -- After the last lane, another round looks for those that were leased.
+    IF lanes = '{}' AND unhandled.return_from IS NULL THEN
+      DELETE FROM "postbox".queue_unhandled u
+      WHERE u.ctid = unhandled.ctid;
+    ELSE
+      UPDATE "postbox".queue_unhandled u
+      SET since = now(), return_from = lanes[max + 1]
+      WHERE u.ctid = unhandled.ctid;
+    END IF;
+  END LOOP;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_may_rest(consumer text, event_type text, schema_version integer)
+RETURNS boolean
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  takers record := "postbox".queue_find_takers(consumer, event_type, schema_version);
+BEGIN
+  IF takers.has_taker OR NOT "postbox".queue_wants(consumer, event_type) THEN
+    RETURN false;
+  END IF;
+
+  RETURN takers.has_handler OR EXISTS (
+    SELECT
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = event_type AND u.since > now() - interval '5 minutes' AND (
+      SELECT e.state = 'suspect' AND e.last_outcome = 'unhandled'
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = u.lane AND e.id = u.id));
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_resting(consumer text)
+RETURNS TABLE (event_type text, schema_version integer)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  event_type := '';
+  schema_version := 0;
+
+  LOOP
+    SELECT l.missing_type, l.missing_version INTO event_type, schema_version
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at = 'infinity'
+      AND (l.missing_type, l.missing_version) > (event_type, schema_version)
+    ORDER BY l.missing_type, l.missing_version
+    LIMIT 1;
+    EXIT WHEN NOT FOUND;
+
+    RETURN NEXT;
+  END LOOP;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_wake(consumer text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  missing record;
+BEGIN
+  FOR missing IN
+    SELECT r.event_type, r.schema_version
+    FROM "postbox".queue_resting(consumer) r
+    WHERE NOT "postbox".queue_may_rest(consumer, r.event_type, r.schema_version)
+  LOOP
+    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
+    UPDATE "postbox".queue_lane
+    SET state = 'scheduled', due_at = now(), missing_type = NULL, missing_version = NULL
+    WHERE ctid = ANY (ARRAY(
+      SELECT l.ctid
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = consumer AND l.due_at = 'infinity' AND l.missing_type = missing.event_type
+        AND l.missing_version BETWEEN missing.schema_version AND missing.schema_version
+      ORDER BY l.missing_version
+      LIMIT 1000
+      FOR UPDATE SKIP LOCKED));
+  END LOOP;
+
+  RETURN FOUND;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_frozen(consumer text, margin interval)
+RETURNS TABLE (worker text, holder xid)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  frozen record;
+BEGIN
+  FOR frozen IN
+    SELECT w.id, w.name
+    FROM "postbox".queue_worker w
+    JOIN "postbox".queue_consumer c ON c.consumer = consumer
+    WHERE w.consumer = consumer
+      AND w.timeout_ms IS NOT NULL
+      AND w.seen_at < now() - margin
+        - coalesce("postbox".queue_time_limit_ms(w.timeout_ms, c.lease_ms), 12 * greatest(c.lease_ms, 3000)) * interval '1 ms'
+  LOOP
+    RETURN QUERY
+    SELECT frozen.name, s.xmax
+    FROM "postbox".queue_lease s
+    WHERE s.consumer = consumer AND s.worker = frozen.id AND concat(s.state) = 'open';
+  END LOOP;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_may_replace(consumer text, older text)
+RETURNS boolean
+LANGUAGE sql STABLE
+AS $body$
+  WITH beside AS (
+    SELECT other.options::jsonb -> 'event_types' AS types
+    FROM "postbox".queue_declaration own
+    JOIN "postbox".queue_declaration other ON other.options::jsonb -> 'process' = own.options::jsonb -> 'process'
+    WHERE own.consumer = $1 AND other.consumer = $2)
+  SELECT EXISTS (
+    SELECT
+    FROM "postbox".queue_consumer c
+    WHERE c.consumer = $2 AND c.renamed_to IS NULL AND (c.is_subscribed OR "postbox".queue_first_declared($2) IS NOT NULL)
+  ) AND (NOT EXISTS (SELECT FROM beside) OR EXISTS (
+    SELECT
+    FROM "postbox".queue_consumer c, jsonb_array_elements_text(c.event_types::jsonb) name
+    WHERE c.consumer = $1 AND "postbox".queue_wants($2, name)
+      AND NOT (SELECT bool_or(b.types = 'null' OR b.types @> to_jsonb(name)) FROM beside b)))
+$body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_find_older(consumer text)
+RETURNS text
+LANGUAGE plpgsql STABLE
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  declared_at timestamptz := "postbox".queue_first_declared(consumer);
+  is_answered boolean;
+  is_asked    boolean;
+BEGIN
+  is_answered := EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'sql');
+
+  -- Until its lease is closed, only that lease shows that an event was applied.
+  is_asked := EXISTS (SELECT FROM "postbox".queue_consumer c WHERE c.consumer = consumer AND c.may_replace IS NOT NULL)
+    OR EXISTS (SELECT FROM "postbox".queue_counter n WHERE n.first_applied_at < declared_at)
+    OR EXISTS (SELECT FROM "postbox".queue_lease s WHERE s.state = 'done' AND s.ended_at < declared_at);
+
+  IF is_answered OR NOT is_asked THEN
+    RETURN NULL;
+  END IF;
+
+  RETURN (
+    SELECT c.consumer
+    FROM "postbox".queue_consumer c
+    CROSS JOIN "postbox".queue_first_declared(c.consumer) older (declared)
+    CROSS JOIN "postbox".queue_count_shared(consumer, c.consumer) shared (types)
+    WHERE c.consumer <> consumer
+      AND c.may_replace IS NULL
+      AND (older.declared < declared_at) IS NOT FALSE
+      AND shared.types > 0
+      AND "postbox".queue_may_replace(consumer, c.consumer)
+    ORDER BY shared.types DESC, older.declared NULLS FIRST, c.consumer
+    LIMIT 1);
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_admit(consumer text)
+RETURNS boolean
+LANGUAGE plpgsql
+SET enable_seqscan = on
+SET enable_sort = on
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  own       "postbox".queue_consumer;
+  older     text;
+  next_lane uuid;
+BEGIN
+  SELECT c.* INTO own
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer;
+
+  IF NOT own.is_new AND own.may_replace IS NULL AND own.regroup_from IS NULL THEN
+    RETURN true;
+  ELSIF own.may_replace IS NOT NULL AND own.may_replace = "postbox".queue_find_older(consumer) THEN
+    RETURN false;
+  END IF;
+
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE;
+
+  -- A migration can hold this lock for long. The next call then tries again.
+  SELECT c.* INTO own
+  FROM "postbox".queue_consumer c
+  WHERE c.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN false;
+  END IF;
+
+  -- A backfill relies on the lanes in which it has found the events.
+  next_lane := own.regroup_from;
+  IF next_lane IS NOT NULL AND NOT own.is_backfilling THEN
+    next_lane := "postbox".queue_regroup(consumer, own.is_ordered, next_lane);
+  END IF;
+
+  IF own.is_new OR own.may_replace IS NOT NULL THEN
+    older := "postbox".queue_find_older(consumer);
+  END IF;
+
+  IF own.is_new AND older IS NULL THEN
+    PERFORM "postbox".queue_begin_inheritance(consumer);
+  END IF;
+
+  UPDATE "postbox".queue_consumer c
+  SET is_new = own.is_new AND older IS NOT NULL,
+    may_replace = older,
+    regroup_from = next_lane,
+    revision = c.revision + (older IS DISTINCT FROM own.may_replace)::integer
+  WHERE c.consumer = consumer;
+
+  RETURN older IS NULL AND next_lane IS NULL;
+END $body$;
+
 CREATE OR REPLACE FUNCTION "postbox".queue_warnings(consumer text, worker uuid)
 RETURNS TABLE (code text, subject text, text text)
 LANGUAGE plpgsql
@@ -10165,15 +5832,181 @@ BEGIN
   END LOOP;
 END $body$;
 
--- Every worker needs this, even where default privileges withhold EXECUTE.
-GRANT EXECUTE ON FUNCTION "postbox".queue_inspect_stream(timestamptz) TO PUBLIC;
+CREATE OR REPLACE FUNCTION "postbox".queue_mistakes(consumer text, worker uuid)
+RETURNS TABLE (code text, subject text, text text)
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  name   text := "postbox".queue_quote(consumer);
+  own    record;
+  outbox record;
+  kept   jsonb;
+BEGIN
+  IF "postbox".queue_is_copy() THEN
+    code := 'copy';
+    subject := '';
+    text := format(
+      'consumer %s gets no events, because this database was restored or copied; hint: `postbox check` says how to go on',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
 
--- The lanes that were parked in an outage are due.
+  SELECT w.started_at, c.is_subscribed, c.renamed_to, c.may_replace, c.event_types::jsonb AS types INTO own
+  FROM "postbox".queue_consumer c
+  LEFT JOIN "postbox".queue_worker w ON w.consumer = c.consumer AND w.id = worker
+  WHERE c.consumer = consumer;
+
+  -- The relay and the other workers of a deploy start at about the same time as this worker.
+  IF own.started_at > now() - interval '4 s' THEN
+    RETURN;
+  END IF;
+
+  IF own.renamed_to = consumer THEN
+    code := 'moved';
+    subject := '';
+    text := format(
+      'consumer %s was moved to another database, so this worker gets no events; hint: run the worker on that database', name);
+    RETURN NEXT;
+    RETURN;
+  ELSIF own.renamed_to IS NOT NULL THEN
+    code := 'old_name';
+    subject := own.renamed_to;
+    text := format(
+      'consumer %1$s was renamed to %2$s, so this worker gets no events; hint: deploy the new name, or after a rollback run '
+        || '`postbox consumers rename %2$s %1$s`',
+      name, "postbox".queue_quote(own.renamed_to));
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  IF own.may_replace IS NOT NULL THEN
+    code := 'waits';
+
+    -- In a split, the command must name all consumers that wait.
+    SELECT string_agg("postbox".queue_quote(c.consumer), ' ' ORDER BY c.consumer) INTO subject
+    FROM "postbox".queue_consumer c
+    WHERE c.may_replace = own.may_replace AND (c.is_subscribed IS NOT FALSE OR c.consumer = consumer);
+
+    SELECT nullif(d.options::jsonb -> 'event_types', 'null') INTO kept
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = own.may_replace AND d.kind <> 'sql' AND d.options::jsonb -> 'event_types' IS NOT NULL
+    ORDER BY d.declared_us DESC
+    LIMIT 1;
+
+    -- The old name stays if its latest release has given a type to this consumer, and has kept another.
+    IF NOT own.types @> kept AND EXISTS (
+      SELECT
+      FROM jsonb_array_elements_text(own.types) moved
+      WHERE NOT kept @> to_jsonb(moved) AND "postbox".queue_wants(own.may_replace, moved)
+    ) THEN
+      subject := "postbox".queue_quote(own.may_replace) || ' ' || subject;
+    END IF;
+
+    subject := "postbox".queue_quote(own.may_replace) || ' ' || subject;
+    text := format(
+      'consumer %1$s is new and waits, because it shares an event type with %2$s; hint: if it has taken over handlers of '
+        || '%2$s, run `postbox consumers rename %3$s`, whose new names must be all that have handlers of %2$s now; if it is '
+        || 'another consumer, run `postbox consumers add %1$s`; a migration answers the same in every new database with '
+        || '`SELECT %4$s.declare_consumer(%5$L)`',
+      name, "postbox".queue_quote(own.may_replace), subject, $name$"postbox"$name$, consumer);
+    RETURN NEXT;
+  END IF;
+
+  -- A configuration file names the source of a consumer that has not subscribed.
+  IF own.is_subscribed IS NOT TRUE THEN
+    RETURN;
+  END IF;
+
+  subject := '';
+
+  IF ("postbox".queue_inspect_stream(NULL)).has_other_sink AND NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.kind = 'file'
+  ) THEN
+    code := 'other_sink';
+    text := format(
+      'consumer %1$s gets no events, because stream main delivers only to another sink; hint: set sink = "queue" under '
+        || '[stream.main] and move the other sink to a second stream, and the relay also delivers the events that %1$s has '
+        || 'missed; or add a table [receive.%1$s] that reads the broker',
+      name);
+    RETURN NEXT;
+    RETURN;
+  END IF;
+
+  SELECT * INTO outbox
+  FROM "postbox".queue_outbox_faults();
+
+  -- A relay or a receiver that has this consumer in its configuration renews a declaration.
+  IF outbox.lacks_relay IS NOT FALSE AND NOT EXISTS (
+    SELECT
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer
+      AND d.kind IN ('file', 'option')
+      AND d.live_until_us > extract(epoch FROM now()) * 1000000
+  ) THEN
+    code := 'no_relay';
+    text := format(
+      'no relay runs, so consumer %s gets no new events; hint: start this program with `postbox run -- COMMAND`, or run '
+        || '`postbox relay` beside it',
+      name);
+    RETURN NEXT;
+  END IF;
+
+  IF outbox.lacks_commit_order THEN
+    code := 'commit_order';
+    text := format(
+      'commit order is off, so consumer %s may get an aggregate''s events in the wrong order if a transaction publishes '
+        || 'before it updates its row; hint: run `postbox setup`',
+      name);
+    RETURN NEXT;
+  END IF;
+END $body$;
+
+
 DELETE FROM "postbox".queue_outage;
 
+-- The lanes had their states in `due_at`. Those that rested were due in the year 9000, and those in an outage in 8000.
 UPDATE "postbox".queue_lane l
-SET due_at = now()
-WHERE l.due_at BETWEEN '7999-01-01' AND '8999-01-01';
+SET state = 'resting', due_at = 'infinity', missing_type = e.event_type, missing_version = e.schema_version
+FROM "postbox".queue e
+WHERE l.due_at BETWEEN '8999-01-01' AND '9999-01-01' AND e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head;
+
+UPDATE "postbox".queue_lane l
+SET state = CASE WHEN l.due_at IS NULL THEN 'leased' WHEN l.due_at = 'infinity' THEN 'blocked' ELSE 'scheduled' END,
+  due_at = CASE WHEN isfinite(l.due_at) THEN now() ELSE l.due_at END
+WHERE l.state = 'scheduled' AND (l.due_at IS NULL OR l.due_at > '7999-01-01');
+
+-- The events had their reasons in `retry_at` and in `error`.
+UPDATE "postbox".queue e
+SET reason = CASE WHEN e.retry_at IS NULL THEN 'new_type' ELSE 'no_handler' END,
+  retry_at = CASE WHEN e.retry_at IS NOT NULL THEN now() END
+WHERE e.state = 'aside';
+
+UPDATE "postbox".queue e
+SET reason = known.reason
+FROM (VALUES
+  ('type_removed', 'its type was removed from the consumer'),
+  ('possible_repeat', 'the event came again, and may have been applied%'),
+  ('reused_id', 'its id % belongs to an earlier event of another type or aggregate%')) known (reason, error)
+WHERE e.state IN ('dead', 'skipped', 'early', 'discarded') AND e.error LIKE known.error;
+
+-- The handler of such a lease has committed by itself, which is now always refused.
+UPDATE "postbox".queue_lease s
+SET state = 'ended', ended_at = now()
+WHERE s.state = 'started';
+
+-- A declaration that release 0.5.0 has let lapse asks for nothing. A configuration keeps its other options.
+DELETE FROM "postbox".queue_declaration d
+WHERE d.lapsed_us IS NOT NULL AND d.kind IN ('worker', 'sql');
+
+UPDATE "postbox".queue_declaration d
+SET options = d.options::jsonb - 'routes' || '{"event_types": [], "topics": []}',
+  replaced_us = coalesce(d.replaced_us, d.lapsed_us),
+  lapsed_us = NULL
+WHERE d.lapsed_us IS NOT NULL;
 
 -- With this time, the consumers that exist are older than the first applied event, and so none of them has to answer.
 INSERT INTO "postbox".queue_counter AS n (consumer, first_applied_at)
@@ -10187,31 +6020,29 @@ SET first_applied_at = excluded.first_applied_at;
 UPDATE "postbox".queue_type
 SET consumers = (SELECT chr(10) || string_agg(c.consumer || chr(10), '') FROM "postbox".queue_consumer c);
 
--- The roles that use the queue also get the new functions on a server that withholds those. The last five are new if
--- version 10 is installed in the same run, because it leaves them to this version.
+-- On a server that withholds new functions, the roles that use the queue get those that its relays and workers call. These run
+-- with the caller's own privileges on the tables.
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::"postbox".queue)::text;
   granted record;
 BEGIN
   FOR granted IN
-    SELECT added.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    SELECT DISTINCT p.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
     FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proname IN (
-      'join_queue', 'pause_consumer', 'queue_pause', 'queue_store', 'queue_count_shared', 'queue_begin_inheritance',
-      'queue_inherit_events', 'queue_inherit_page', 'queue_choose_order', 'queue_regroup', 'queue_await_events',
-      'queue_may_replace', 'queue_find_older', 'queue_admit', 'queue_wake', 'queue_mark_overtaken')
-    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace
-      AND model.proname IN ('dispatch_leases', 'take', 'declare_consumer', 'queue_accept')
-    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
-    WHERE c.oid = queue AND added.proacl IS NOT NULL
+    JOIN pg_catalog.pg_proc p ON p.pronamespace = c.relnamespace
+    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = queue AND a.privilege_type IN ('INSERT', 'DELETE') AND p.proacl IS NOT NULL AND NOT p.prosecdef
+      AND (p.proname LIKE 'queue\_%' OR p.proname IN (
+        'dispatch_leases', 'begin_lease', 'finish_lease', 'end_lease', 'fail_lease', 'check_lease', 'leave_queue', 'is_drained',
+        'join_queue', 'declare_worker', 'declare_consumer', 'set_consumer', 'pause_consumer'))
   LOOP
-    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', granted.routine, granted.role);
+    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '79d1f6405bdeefcc', 7);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '9723d05bca1f8888', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

@@ -6,8 +6,6 @@
 pub enum StoredDestinations {
     /// The stream does not exist yet, or the source stores no such document.
     Absent,
-    /// The schema lacks the column.
-    OldSchema,
     /// The text is empty until a relay has written it.
     Found(String),
 }

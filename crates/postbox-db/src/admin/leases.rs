@@ -42,8 +42,6 @@ pub enum Takeover {
     Disconnected,
     /// The database does not support early takeover.
     Unsupported,
-    /// The table of leases lacks the columns for early takeover.
-    OldSchema,
     /// The holder has neither taken its lock nor stored a send window.
     Unannounced,
     /// The server has restarted or failed over since the holder's last renewal.

@@ -1,7 +1,8 @@
 //! What postbox's SQL defines, on all three databases. `check` and `repair` compare that with a database's catalog.
 //!
 //! A part is a separately versioned piece of the schema, such as the outbox, and a step is one of its migrations. The
-//! files in `schema/current` define a part's newest version. An older version exists only as its migrations.
+//! files in `schema/current` define a part's newest version. An older version exists only as its migrations, which
+//! lack the routines that later versions have replaced.
 
 #![cfg_attr(not(feature = "mysql"), allow(dead_code, reason = "each database uses a share"))]
 

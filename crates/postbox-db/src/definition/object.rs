@@ -141,6 +141,10 @@ impl Catalog {
         self.0.contains(&format!("relation {name}"))
     }
 
+    pub(crate) fn has_routine(&self, name: &str) -> bool {
+        self.0.contains(&format!("routine {name}/0"))
+    }
+
     pub fn has_partition(&self, name: &str) -> bool {
         self.0.contains(&format!("partition {name}"))
     }

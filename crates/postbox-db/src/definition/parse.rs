@@ -77,7 +77,9 @@ impl Parser {
 
     /// Returns the index of the object, unless it is of an unknown kind.
     fn create(&mut self, tokens: Tokens<'_>, follows_drop: bool) -> Option<usize> {
-        let (first, rest) = skip(tokens, &["CREATE", "OR", "REPLACE", "UNIQUE", "CONSTRAINT"]).split_first()?;
+        let (first, rest) =
+            skip(tokens, &["CREATE", "OR", "REPLACE", "UNIQUE", "CONSTRAINT", "SQL", "SECURITY", "INVOKER"])
+                .split_first()?;
         let kind = kind_of(first.text)?;
         let (name, rest) = split_name(rest)?;
 

@@ -68,11 +68,6 @@ pub(super) fn is_access_denied(error: &SourceError) -> bool {
     matches!(cause_number(error), Some(ACCESS_DENIED | 1698 | 9119))
 }
 
-/// Whether the statement gave up waiting for another transaction's lock.
-pub(super) fn is_lock_timeout(error: &SourceError) -> bool {
-    cause_number(error) == Some(LOCK_WAIT_TIMEOUT)
-}
-
 fn cause_number(error: &SourceError) -> Option<u16> {
     number(error.source.as_ref()?.downcast_ref()?)
 }

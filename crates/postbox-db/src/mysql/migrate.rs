@@ -6,9 +6,9 @@
 //! A part is a separately installable piece of postbox's schema, such as the inbox, and a step is one of its versions.
 //! The table `migration`, also called the ledger, records the finished steps.
 
-use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, is_lock_timeout, number};
+use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, number};
 use super::queue_lock::{lock_queue, wait_for_workers};
-use super::script::{checksum, create_ledger, record};
+use super::script::{checksum, create_ledger, dropped_by, hash, record};
 use super::target::Target;
 use super::{catalog, replacement};
 use crate::admin::Migrated;
@@ -30,14 +30,15 @@ const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 /// From these versions on, a part's new routines get the definer of the named older routine, whoever migrates.
 const KEEPS_OWNER_FROM: [(&str, i32, &str); 2] = [("queue", 5, "take"), ("inbox", 3, "accept")];
 
-/// The step that adds the table `inbox_horizon`.
-const HORIZON_STEP: (&str, i32) = ("inbox", 3);
-
-/// The step that adds the table `queue_unhandled`, and replaces routines that workers call directly.
-const UNHANDLED_STEP: (&str, i32) = ("queue", 7);
-
-/// The step that adds the tables for new types.
-const NEW_TYPES_STEP: (&str, i32) = ("queue", 8);
+/// The tables and views that a step adds to a part in use. Each gets the grants of the older table beside it.
+const TABLES_GRANTED_LIKE: [((&str, i32), &str, &str); 6] = [
+    (("inbox", 3), "inbox_horizon", "inbox"),
+    (("queue", 7), "queue_unhandled", "queue"),
+    (("queue", 8), "queue_type", "queue"),
+    (("queue", 8), "queue_future", "queue"),
+    (("queue", 8), "queue_outage", "queue"),
+    (("queue", 9), "queue_wanted", "queue_declaration"),
+];
 
 /// The step that adds the procedure `join_queue`, which every worker calls, and replaces `dispatch_leases`.
 const JOIN_QUEUE_STEP: (&str, i32) = ("queue", 9);
@@ -58,9 +59,6 @@ const GRANTED_LIKE: [(&str, &str); 12] = [
     ("queue_choose_order", "queue_promote_some"),
     ("queue_inherit_page", "queue_promote_some"),
 ];
-
-/// The step that only adds an index. The relay and the libraries work without it, and without the later steps.
-const OPTIONAL_STEP: (&str, i32) = ("outbox", 2);
 
 /// Returns the verified version of the part, or 0 if the part, the `migration` table or the database does not exist.
 pub(super) async fn installed(conn: &mut Conn, database: &str, part: &Part) -> Result<i32, SourceError> {
@@ -110,64 +108,27 @@ async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Par
         from = installed(conn, database, part).await?;
     }
 
-    let mut to = from;
     let mut locked = None;
-
     for step in part.steps.iter().filter(|step| step.version > from) {
-        if from > 0 && replaces_routines(step) {
-            // Workers must not call a routine between its DROP and its CREATE.
-            if part.name == "queue" && locked.is_none() {
-                locked = Some(lock_queue(target, database).await?);
-            }
-            let grants = replacement::grants(conn, database).await;
-
-            let this_step = (part.name, step.version);
-            if [UNHANDLED_STEP, JOIN_QUEUE_STEP].contains(&this_step) {
-                wait_for_workers(conn, database).await?;
-            }
-
-            let applied = Step { conn, database, part, step }.apply().await;
-            replacement::restore_grants(conn, database, &grants).await;
-            if this_step == UNHANDLED_STEP {
-                replacement::copy_table_grants(conn, database, "queue", "queue_unhandled").await;
-            }
-            if applied.is_ok() && this_step == JOIN_QUEUE_STEP {
-                for (routine, model) in GRANTED_LIKE {
-                    replacement::copy_routine_grants(conn, database, model, routine).await;
-                }
-            }
-            if applied.is_ok() && this_step == NEW_TYPES_STEP {
-                for table in ["queue_type", "queue_future", "queue_outage"] {
-                    replacement::copy_table_grants(conn, database, "queue", table).await;
-                }
-            }
-
-            // A step leaves out the routines that a later one installs, so workers must not run between the two.
-            let goes_on = applied.is_ok() && part.steps.get(step.version as usize).is_some_and(replaces_routines);
-            if let Some(locked) = locked.take_if(|_| !goes_on) {
-                let _ = locked.disconnect().await;
-            }
-            applied?;
-        } else if let Err(error) = (Step { conn, database, part, step }).apply().await {
-            if !can_postpone(part, step, &error) {
-                return Err(error);
-            }
-
-            tracing::warn!(
-                "the outbox in database {database} stays at version {to}, because a long transaction or a dump uses it; \
-                 it works, but each poll reads all delayed events, and its procedures are missing; hint: run `postbox migrate` again later"
-            );
-            break;
+        if from == 0 {
+            Step { conn, database, part, step }.apply().await?;
+            continue;
         }
 
-        if from > 0 && (part.name, step.version) == HORIZON_STEP {
-            replacement::copy_table_grants(conn, database, "inbox", "inbox_horizon").await;
+        // Workers must not call a routine between its DROP and its CREATE, or one whose callees a later step installs.
+        if part.name == "queue" && locked.is_none() && replaces_routines(step) {
+            locked = Some(lock_queue(target, database).await?);
+            wait_for_workers(conn, database).await?;
         }
-        to = step.version;
+        Step { conn, database, part, step }.upgrade().await?;
+    }
+
+    if let Some(locked) = locked {
+        let _ = locked.disconnect().await;
     }
 
     target.ownership.require(conn, true).await?;
-    Ok(Migrated { from, to, retention_changed: false })
+    Ok(Migrated { from, to: from.max(part.steps.len() as i32), retention_changed: false })
 }
 
 /// Whether a step after the `installed` version has begun, so that some objects may already have their new form.
@@ -191,19 +152,13 @@ pub(super) async fn is_unfinished(
     }
 }
 
-/// Whether a failed step can be left to the next migration. A dump must not fail a deployment for the sake of an index,
-/// and each retry would hold up the writers again.
-fn can_postpone(part: &Part, step: &Migration, error: &SourceError) -> bool {
-    (part.name, step.version) == OPTIONAL_STEP && is_lock_timeout(error)
-}
-
 /// Identifies the statements that a step's progress counts. Those of the queue depend on the build's routines.
 fn script_checksum(step: &Migration) -> String {
-    checksum(&Migration { template: step.script(), ..*step })
+    hash(step.script())
 }
 
 fn replaces_routines(step: &Migration) -> bool {
-    step.script().contains("\nDROP PROCEDURE ") || step.script().contains("\nDROP FUNCTION ")
+    step.script().lines().any(|line| dropped_by(line).is_some())
 }
 
 /// Records the steps of all parts that have run, and that the table `migration` does not list.
@@ -283,6 +238,26 @@ impl Step<'_> {
         self.run(&statements, progress).await.map_err(|error| self.failed(error))
     }
 
+    /// Applies the step to a part that is in use. Its users keep their grants, and get the new objects.
+    async fn upgrade(&mut self) -> Result<(), SourceError> {
+        let this_step = (self.part.name, self.step.version);
+        let grants = replacement::grants(self.conn, self.database).await;
+
+        let applied = self.apply().await;
+        replacement::restore_grants(self.conn, self.database, &grants).await;
+        applied?;
+
+        for (_, table, model) in TABLES_GRANTED_LIKE.iter().filter(|(step, ..)| *step == this_step) {
+            replacement::copy_table_grants(self.conn, self.database, model, table).await;
+        }
+        if this_step == JOIN_QUEUE_STEP {
+            for (routine, model) in GRANTED_LIKE {
+                replacement::copy_routine_grants(self.conn, self.database, model, routine).await;
+            }
+        }
+        Ok(())
+    }
+
     /// Records the step without running it. Returns false for an interrupted step, which must resume instead.
     async fn adopt(&mut self) -> Result<bool, SourceError> {
         let progress = self.progress().await?;
@@ -338,6 +313,12 @@ impl Step<'_> {
             } else if has_succeeded {
                 dropped.push(object.to_string());
             }
+        }
+
+        // Later steps drop these routines if they exist, so they must not be somebody else's.
+        if self.step.version == 1 {
+            let replaced = self.part.steps.iter().flat_map(|step| step.script().lines()).filter_map(dropped_by);
+            foreign.extend(replaced.filter(|name| catalog.has_routine(name)).map(|name| format!("routine {name}")));
         }
 
         if !foreign.is_empty() {

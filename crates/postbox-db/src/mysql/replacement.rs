@@ -45,13 +45,17 @@ pub(super) async fn run(conn: &mut Conn, database: &str, template: &str, model: 
 
 /// The statements that repeat each right to execute a single routine. Empty if the user may not see those.
 pub(super) async fn grants(conn: &mut Conn, database: &str) -> Vec<String> {
-    let find_grants = "SELECT routine_type, routine_name, user, host
+    let find_grants = "SELECT routine_type AS kind, routine_name AS routine, user AS grantee, host AS grantee_host
         FROM mysql.procs_priv
         WHERE db = ? AND routine_type IN ('FUNCTION', 'PROCEDURE') AND find_in_set('Execute', proc_priv)";
-    let rows: Vec<(String, String, String, String)> = conn.exec(find_grants, (database,)).await.unwrap_or_default();
+    let rows: Vec<mysql_async::Row> = conn.exec(find_grants, (database,)).await.unwrap_or_default();
 
-    let grant = |(kind, routine, user, host): &(String, String, String, String)| {
-        format!("GRANT EXECUTE ON {kind} {}.{} TO {}", quote(database), quote(routine), account(user, host))
+    let grant = |row: &mysql_async::Row| {
+        let text = |column: &str| row.get::<String, _>(column).expect("the query has this column");
+        let routine = quote(&text("routine"));
+        let account = account(&text("grantee"), &text("grantee_host"));
+
+        format!("GRANT EXECUTE ON {} {}.{routine} TO {account}", text("kind"), quote(database))
     };
     rows.iter().map(grant).collect()
 }

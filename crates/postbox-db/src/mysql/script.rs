@@ -19,17 +19,31 @@ pub fn script(database: &str, part: &Part, installed: i32) -> String {
 
     let mut script = String::new();
     for step in part.steps {
-        let statements = if step.version > installed { step.mysql(database) } else { probe(step, &schema) };
+        let statements = match installed {
+            0 => without_drops(step).replace("{schema}", &schema),
+            _ if step.version > installed => step.mysql(database),
+            _ => probe(step, &schema),
+        };
         let record = record(&schema, part, step);
         script += &format!("{statements}\n{create_ledger};\n{record};\nCOMMIT;\n");
     }
     script
 }
 
-/// A hash of the step's SQL, which the table `migration` stores. `key_of`, the hash of aggregates, serves as a stable
-/// hash function here.
+/// The step's checksum, which the table `migration` stores.
 pub(crate) fn checksum(step: &Migration) -> String {
-    format!("{:016x}", key_of("mysql", step.template))
+    step.released_checksum().map_or_else(|| hash(step.template), str::to_owned)
+}
+
+/// `key_of`, the hash of aggregates, serves as a stable hash function here.
+pub(super) fn hash(sql: &str) -> String {
+    format!("{:016x}", key_of("mysql", sql))
+}
+
+/// The routine that this line of a migration drops.
+pub(super) fn dropped_by(line: &str) -> Option<&str> {
+    let (_, name) = line.strip_prefix("DROP ")?.split_once(" IF EXISTS {schema}.")?;
+    name.trim_end().strip_suffix(";;")
 }
 
 /// The statement that creates the table `migration`. `schema` is quoted.
@@ -52,6 +66,11 @@ pub(super) fn record(schema: &str, part: &Part, step: &Migration) -> String {
         checksum = checksum(step),
         compatible_from = step.compatible_from(),
     )
+}
+
+/// A new database has none of postbox's routines, so one with such a name is somebody else's.
+fn without_drops(step: &Migration) -> String {
+    step.script().split_inclusive('\n').filter(|line| dropped_by(line).is_none()).collect()
 }
 
 /// Statements that fail unless the step's tables exist, or its routines if it has no table. They stand in for a step

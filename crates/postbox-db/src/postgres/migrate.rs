@@ -25,7 +25,7 @@ use xxhash_rust::xxh3::xxh3_64;
 
 const OUTBOX: &Part = &POSTGRES[0];
 
-/// The newest version of the outbox that this program knows. It also runs on every older version.
+/// The newest version of the outbox that this program knows. Relays wait on an older one.
 pub const NEWEST: i32 = OUTBOX.steps.len() as i32;
 
 /// A migration fails after this time, because waiting for a lock blocks every statement that queues behind it.
@@ -253,8 +253,13 @@ pub async fn version(client: &Client, schema: &str) -> Result<i32, SourceError> 
 ///
 /// # Errors
 /// `Refused`, with a hint, when the schema is missing, has other checksums, is newer and incompatible, or is subject to
-/// row-level security.
+/// row-level security. `Unavailable` until an older outbox is migrated, so that a relay waits for that.
 pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
+    require_current(schema, require_installed(client, schema).await?)
+}
+
+/// Like [`require`], but also accepts an older outbox. Returns its version.
+pub async fn require_installed(client: &Client, schema: &str) -> Result<i32, SourceError> {
     require_all_rows_visible(client, schema).await?;
     if version(client, schema).await? == 0 {
         return Err(refused(format!(
@@ -262,7 +267,21 @@ pub async fn require(client: &Client, schema: &str) -> Result<(), SourceError> {
             quote(schema)
         )));
     }
-    recorded_version(client, schema, OUTBOX).await.map(drop)
+    recorded_version(client, schema, OUTBOX).await
+}
+
+/// Fails if the `installed` version of the outbox needs a migration.
+pub fn require_current(schema: &str, installed: i32) -> Result<(), SourceError> {
+    if installed >= NEWEST {
+        return Ok(());
+    }
+
+    let message = format!(
+        "schema {}: the outbox has version {installed}, but this release of postbox needs version {NEWEST}; \
+         hint: run `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog",
+        quote(schema)
+    );
+    Err(SourceError::new(SourceErrorKind::Unavailable, message))
 }
 
 /// Rejects tables with active row-level security. Queries on them would fail anyway (`row_security = off`), but this
@@ -339,7 +358,7 @@ fn record_step_sql(part: &Part, step: &Migration, schema: &str) -> String {
 
 /// Hashes the template, so that the checksum does not depend on the schema name.
 pub(crate) fn checksum(step: &Migration) -> String {
-    format!("{:016x}", xxh3_64(step.template.as_bytes()))
+    step.released_checksum().map_or_else(|| format!("{:016x}", xxh3_64(step.template.as_bytes())), str::to_owned)
 }
 
 /// The recorded version of a part, if this program can work with it; 0 when the part is not installed.
@@ -472,11 +491,8 @@ mod tests {
             assert_eq!(step.version, n as i32 + 1);
             let statements = step.script().lines().filter(|line| !line.trim_start().starts_with("--"));
             let words: Vec<String> = statements.flat_map(str::split_whitespace).map(str::to_lowercase).collect();
-            assert!(
-                words
-                    .windows(2)
-                    .all(|pair| pair[0] != "drop" || ["constraint", "trigger", "function"].contains(&&*pair[1]))
-            );
+            assert!(words.windows(2).all(|pair| pair[0] != "drop"
+                || ["constraint", "trigger", "function", "procedure", "index"].contains(&&*pair[1])));
         }
     }
 }

@@ -198,7 +198,7 @@ impl Guard {
             let text = match limited(admin.destinations(stream)).await? {
                 StoredDestinations::Found(text) => text,
                 StoredDestinations::Absent if !is_new_term => return Ok(()),
-                StoredDestinations::Absent | StoredDestinations::OldSchema => break known,
+                StoredDestinations::Absent => break known,
             };
 
             let mut record = Record::parse(&text);

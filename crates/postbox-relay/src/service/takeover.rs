@@ -59,9 +59,6 @@ pub(super) fn standby_waits(lease: &HeldLease) -> Option<String> {
         Takeover::Connected | Takeover::Unsupported if !is_overdue(lease) => return None,
         Takeover::Connected => ("the relay has stopped renewing its lease, but is still connected".into(), ""),
         Takeover::Unsupported => ("the relay has stopped renewing its lease".into(), ""),
-        Takeover::OldSchema => {
-            (off("postbox's tables are out of date"), "; hint: run `postbox migrate`, and restart the relays")
-        }
         Takeover::Unannounced => (off("the relay holds no advisory lock"), NO_LOCK_HINT),
         Takeover::OtherServer => (off("the server has restarted or failed over since the relay's last renewal"), ""),
         // An early takeover would count as another crash, and be blamed on the event in flight.

@@ -1,7 +1,7 @@
 //! Puts the queue's routines into its migrations, so that each routine is written only once, in `schema/current`.
 //!
 //! A migration has the line `-- install: NAME FINGERPRINT` for each routine that it adds or changes. The routine's present
-//! definition takes the place of the last such line, so a database skips the forms in between. The fingerprint makes each
+//! definition takes the place of the last such line, so a new database gets each routine once. The fingerprint makes each
 //! change of a routine also a change of a migration, and so of a version.
 
 use super::current::{self, Files};
@@ -25,6 +25,8 @@ struct Routine {
     kind: &'static str,
     /// The statement from the routine's name on, with its delimiter.
     rest: &'static str,
+    /// The line that grants it to all roles, if it has one.
+    grant: Option<&'static str>,
 }
 
 /// The SQL of a migration, with the routines that it installs.
@@ -59,14 +61,18 @@ fn expand(dialect: Dialect, steps: &[Migration], index: usize, files: &[&'static
 
         // A later migration may have changed the routine again, or have dropped it.
         let is_superseded = later.iter().any(|step| installs(step, name));
-        let Some(Routine { kind, rest }) = find(dialect, files, name).filter(|_| !is_superseded) else { continue };
+        let Some(Routine { kind, rest, grant }) = find(dialect, files, name).filter(|_| !is_superseded) else {
+            continue;
+        };
 
-        let may_exist = earlier.iter().any(|step| installs(step, name) || step.template.contains(&header(kind, name)));
+        let may_exist = earlier.iter().any(|step| installs(step, name));
         script += &match dialect {
             _ if !may_exist => format!("CREATE {kind} {{schema}}.{rest}\n"),
             Dialect::Postgres => format!("CREATE OR REPLACE {kind} {{schema}}.{rest}\n"),
             Dialect::MySql => format!("DROP {kind} IF EXISTS {{schema}}.{name};;\nCREATE {kind} {{schema}}.{rest}\n"),
         };
+        script.extend(grant);
+        script.push('\n');
     }
     script
 }
@@ -80,10 +86,6 @@ fn installs(step: &Migration, name: &str) -> bool {
     step.template.lines().any(|line| installed_by(line) == Some(name))
 }
 
-fn header(kind: &str, name: &str) -> String {
-    format!("CREATE {kind} {{schema}}.{name}(")
-}
-
 fn find(dialect: Dialect, files: &[&'static str], name: &str) -> Option<Routine> {
     let delimiter = match dialect {
         Dialect::Postgres => "$body$;",
@@ -91,10 +93,13 @@ fn find(dialect: Dialect, files: &[&'static str], name: &str) -> Option<Routine>
     };
 
     let find_in = |file: &'static str, kind: &'static str| {
-        let header = header(kind, name);
+        let header = format!("CREATE {kind} {{schema}}.{name}(");
         let start = file.find(&header)? + header.len() - name.len() - "(".len();
         let length = file[start..].find(delimiter)? + delimiter.len();
-        Some(Routine { kind, rest: &file[start..start + length] })
+
+        let grants_it = format!("GRANT EXECUTE ON {kind} {{schema}}.{name}(");
+        let grant = file.split_inclusive('\n').find(|line| line.starts_with(&grants_it));
+        Some(Routine { kind, rest: &file[start..start + length], grant })
     };
     files.iter().find_map(|file| find_in(file, "FUNCTION").or_else(|| find_in(file, "PROCEDURE")))
 }
@@ -104,7 +109,7 @@ mod tests {
     use super::*;
 
     const STEPS: [Migration; 3] = [
-        Migration { version: 1, template: "CREATE PROCEDURE {schema}.old() DO 1;;\n" },
+        Migration { version: 1, template: "-- install: old\n" },
         Migration { version: 2, template: "-- install: twice 1\n-- install: gone 1\nDO 0;;\n-- install: new 1\n" },
         Migration { version: 3, template: "-- install: old 2\n-- install: twice 2\n" },
     ];
@@ -116,21 +121,22 @@ mod tests {
             CREATE PROCEDURE {schema}.new() DO 1;;
             CREATE FUNCTION {schema}.twice() RETURN 2;;";
 
-        assert_eq!(expand(Dialect::MySql, &STEPS, 1, &[file]), "DO 0;;\nCREATE PROCEDURE {schema}.new() DO 1;;\n");
+        assert_eq!(expand(Dialect::MySql, &STEPS, 1, &[file]), "DO 0;;\nCREATE PROCEDURE {schema}.new() DO 1;;\n\n");
         assert_eq!(
             expand(Dialect::MySql, &STEPS, 2, &[file]),
-            "DROP PROCEDURE IF EXISTS {schema}.old;;\nCREATE PROCEDURE {schema}.old() DO 2;;\n\
-             DROP FUNCTION IF EXISTS {schema}.twice;;\nCREATE FUNCTION {schema}.twice() RETURN 2;;\n"
+            "DROP PROCEDURE IF EXISTS {schema}.old;;\nCREATE PROCEDURE {schema}.old() DO 2;;\n\n\
+             DROP FUNCTION IF EXISTS {schema}.twice;;\nCREATE FUNCTION {schema}.twice() RETURN 2;;\n\n"
         );
     }
 
     #[test]
     fn postgres_replaces_a_routine_in_place() {
-        let file = "CREATE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\nGRANT ..;";
+        let file = "CREATE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\nGRANT EXECUTE ON PROCEDURE {schema}.old() TO a;\n";
 
         assert_eq!(
             expand(Dialect::Postgres, &STEPS, 2, &[file]),
-            "CREATE OR REPLACE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\n"
+            "CREATE OR REPLACE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\n\
+             GRANT EXECUTE ON PROCEDURE {schema}.old() TO a;\n\n"
         );
     }
 }

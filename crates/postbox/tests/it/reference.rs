@@ -107,8 +107,13 @@ async fn postgres_functions_match_the_catalog() {
         internal.get(name).unwrap_or(&signature).clone()
     };
 
-    let actual = query(&db, sql).await.into_iter().map(as_documented).collect();
-    let documented = &signatures("PostgreSQL functions") | &internal;
+    let mut actual = Set::from_iter(query(&db, sql).await.into_iter().map(as_documented));
+    let mut documented = &signatures("PostgreSQL functions") | &internal;
+
+    // It names those of the queue only by their prefix.
+    for names in [&mut actual, &mut documented] {
+        names.retain(|name| !name.starts_with("queue_"));
+    }
     assert_same(&documented, &actual);
 }
 
@@ -168,10 +173,10 @@ fn mysql_routines_and_tables_match_the_migrations() {
     let procedures = between(&sql, "CREATE PROCEDURE {schema}.", " MODIFIES");
     let routines = functions.iter().chain(&procedures).map(|text| text.trim_end_matches(" NOT").to_owned());
     // Workers do not call the queue's other routines.
-    let routines = routines.filter(|routine| !routine.starts_with("queue_") && !routine.starts_with("dispatch("));
+    let routines = routines.filter(|routine| !routine.starts_with("queue_"));
     assert_same(&signatures("MySQL and MariaDB"), &routines.collect());
 
-    let tables = ["CREATE TABLE {schema}.", "CREATE VIEW {schema}."].map(|start| between(&sql, start, " "));
+    let tables = ["CREATE TABLE {schema}.", " VIEW {schema}."].map(|start| between(&sql, start, " "));
     let tables = tables.concat().into_iter().map(String::from);
     assert_same(&documented_tables("MySQL"), &tables.collect());
 }

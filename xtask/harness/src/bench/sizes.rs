@@ -88,7 +88,7 @@ fn fill(site: &Site<'_>, events: u64, payload_bytes: usize) -> Result<String> {
 
     site.sql(
         "UPDATE postbox.queue SET state = 'dead', attempts = 1, error = 'it failed' WHERE id <= 100;
-         UPDATE postbox.queue_lane SET due_at = 'infinity' WHERE head <= 100",
+         UPDATE postbox.queue_lane SET state = 'blocked', due_at = 'infinity' WHERE head <= 100",
     )?;
     site.sql("VACUUM ANALYZE")?;
 

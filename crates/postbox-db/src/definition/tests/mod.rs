@@ -55,6 +55,22 @@ fn the_migrations_leave_no_object_that_the_current_schema_lacks() {
     }
 }
 
+#[test]
+fn a_new_database_gets_each_routine_once() {
+    for product in PRODUCTS {
+        for part in product.parts() {
+            let script = String::from_iter(part.steps.iter().map(|step| step.script()));
+            let statements =
+                lexer::statements(&script, product).into_iter().map(|it| it.replacen("OR REPLACE ", "", 1));
+            let definitions =
+                statements.filter(|it| it.starts_with("CREATE FUNCTION") || it.starts_with("CREATE PROCEDURE"));
+
+            let routines = product.objects(part, i32::MAX).into_iter().filter(Object::is_routine);
+            assert_eq!(definitions.count(), routines.count(), "{product:?} {}", part.name);
+        }
+    }
+}
+
 /// Otherwise `check` would report an empty table of an earlier release as damage, which `repair` cannot fix.
 #[test]
 fn no_version_of_the_queue_needs_rows() {
@@ -107,13 +123,13 @@ fn a_newer_schema_needs_the_tables_but_no_routine() {
         let newest = queue.steps.len() as i32;
 
         let mut objects = product.objects(queue, newest);
-        objects.retain(|object| !["dispatch", "queue_lane"].contains(&object.name));
+        objects.retain(|object| !["leave_queue", "queue_lane"].contains(&object.name));
         let missing = |version| {
             let missing = catalog_of(&objects).missing(&product.expected(queue, version));
             Vec::from_iter(missing.iter().map(|object| object.name))
         };
 
-        assert_eq!(missing(newest), ["queue_lane", "dispatch"]);
+        assert_eq!(missing(newest), ["queue_lane", "leave_queue"]);
         assert_eq!(missing(newest + 1), ["queue_lane"]);
     }
 }

@@ -2,7 +2,6 @@
 //! released migration is pinned. So a routine cannot change after a release, unless a new migration installs it.
 
 use super::catalogs::words;
-use crate::definition::parse::Parser;
 use crate::definition::{Object, Product};
 use postbox::schema::Part;
 use std::collections::BTreeMap;
@@ -19,24 +18,17 @@ fn fingerprints(objects: &[Object], product: Product) -> Fingerprints {
     objects.iter().filter(|object| object.is_routine()).map(fingerprint).collect()
 }
 
-/// What the migrations' own files say about each routine, by its definition or by its fingerprint.
-fn recorded(queue: &Part, product: Product) -> Fingerprints {
-    let mut recorded = Fingerprints::new();
+/// The last fingerprint that the migrations have for each routine.
+fn recorded(queue: &Part) -> Fingerprints {
+    let lines = queue.steps.iter().flat_map(|step| step.template.lines());
+    let installed = lines.filter_map(|line| line.strip_prefix("-- install: ")?.split_once(' '));
 
-    for step in queue.steps {
-        let mut parser = Parser::new(product);
-        parser.read_migration(step.template);
-        recorded.extend(fingerprints(&parser.finish(), product));
-
-        let lines = step.template.lines().filter_map(|line| line.strip_prefix("-- install: ")?.split_once(' '));
-        recorded.extend(lines.map(|(name, fingerprint)| (name, fingerprint.to_owned())));
-    }
-    recorded
+    installed.map(|(name, fingerprint)| (name, fingerprint.to_owned())).collect()
 }
 
 /// The lines that the migrations lack for these routines.
 fn missing_lines(queue: &Part, product: Product, objects: &[Object]) -> Vec<String> {
-    let recorded = recorded(queue, product);
+    let recorded = recorded(queue);
 
     let current = fingerprints(objects, product).into_iter();
     let changed = current.filter(|(name, fingerprint)| recorded.get(name) != Some(fingerprint));
@@ -65,7 +57,7 @@ fn a_changed_routine_is_noticed() {
     for product in [Product::Postgres, Product::MySql] {
         let queue = queue_of(product);
 
-        // A migration has the definition of the first, and the fingerprint of the second.
+        // Only the second has changed since the version that added it.
         for (name, old, new) in [("unsubscribe", "PB011", "PB012"), ("subscribe", "300,", "301,")] {
             let mut objects = product.objects(queue, i32::MAX);
             let routine = objects.iter_mut().find(|object| object.name == name).unwrap();

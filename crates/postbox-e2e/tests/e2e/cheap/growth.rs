@@ -128,7 +128,7 @@ fn a_writer_needs_no_privilege_on_advisory_locks() {
 
 /// `begin_lease` writes the outcome, and only a slow or unusual handler makes `finish_lease` write it again.
 #[test]
-fn a_lease_that_refuses_commits_is_updated_once() {
+fn a_lease_is_updated_once() {
     let site = site_with(&[]);
     site.sql(BUSY_LANE);
 

@@ -4,6 +4,7 @@
 
 mod release;
 mod rolling;
+mod routines;
 
 /// The release's README example, tutorial and framework recipes, with today's binary and libraries.
 mod full_tier_manual {

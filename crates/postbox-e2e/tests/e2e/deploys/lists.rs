@@ -13,7 +13,7 @@ use sqlx::{Connection, MySqlConnection, raw_sql};
 on_all_servers! {
     add_only_adds
     the_hint_removes_a_dropped_handlers_type
-    the_hint_works_after_an_older_relay_has_unlisted_the_type
+    the_hint_works_for_a_type_that_no_list_has
     a_migration_replaces_the_list
     a_worker_in_sql_gets_only_the_latest_list
     a_topic_that_leaves_the_file_stays_until_the_hint_is_followed
@@ -80,7 +80,7 @@ fn the_hint_removes_a_dropped_handlers_type(server: Server) {
     site.wait_for_effects("placed placed paid paid");
 }
 
-fn the_hint_works_after_an_older_relay_has_unlisted_the_type(server: Server) {
+fn the_hint_works_for_a_type_that_no_list_has(server: Server) {
     let (site, relay) = site_with_relay(server);
     mail(&["placed", "paid"]).run_once(&site);
     let worker = mail(&["placed"]).start(&site);
@@ -90,9 +90,9 @@ fn the_hint_works_after_an_older_relay_has_unlisted_the_type(server: Server) {
     relay.stop();
     drop(worker);
 
-    // A relay of release 0.5.0 does this if no running process declares the type.
+    // The data of release 0.5.0 can look like this after its migration.
     site.sql(
-        r#"UPDATE postbox.queue_declaration SET lapsed_us = 1 WHERE options LIKE '%paid%';
+        r#"DELETE FROM postbox.queue_declaration WHERE options LIKE '%paid%';
            UPDATE postbox.queue_consumer SET event_types = '["placed"]', revision = revision + 1"#,
     );
     assert_eq!(listed(&site, "event_types"), json!(["placed"]));

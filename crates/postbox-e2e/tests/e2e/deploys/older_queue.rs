@@ -40,8 +40,20 @@ fn older_site(server: Server) -> DeploySite {
         site.mysql().run("root", &postbox_db::internal::mysql::script(&site.database, &older, 0)).unwrap();
     }
 
-    site.call("subscribe('billing')").unwrap();
+    add_subscriber(&site, "billing", 10);
     DeploySite { site: site.without_sink() }
+}
+
+/// The older migrations lack the routines that a later one has replaced, such as `subscribe`.
+fn add_subscriber(site: &Site, name: &str, attempts_max: u32) {
+    site.sql(&format!(
+        "INSERT INTO postbox.queue_receiver (consumer)
+         VALUES ('{name}');
+
+         INSERT INTO postbox.queue_consumer
+           (consumer, attempts_max, backoff_ms, backoff_max_ms, lease_ms, dead_blocks, recognition, is_subscribed)
+         VALUES ('{name}', {attempts_max}, 1000, 300000, 5000, TRUE, 'whole', TRUE)"
+    ));
 }
 
 fn attempts(site: &DeploySite) -> String {
@@ -136,10 +148,16 @@ fn mysql_commands_fail_on_an_older_inbox() {
 
 fn only_a_declared_ten_attempts_stay(server: Server) {
     let site = older_site(server);
-    for (consumer, options) in
-        [("default", "{}"), ("ten", r#"{"attempts_max": 10}"#), ("three", r#"{"attempts_max": 3}"#)]
+    for (consumer, attempts_max, options) in
+        [("default", 10, "{}"), ("ten", 10, r#"{"attempts_max": 10}"#), ("three", 3, r#"{"attempts_max": 3}"#)]
     {
-        site.call(&format!("declare_consumer('{consumer}', '{options}')")).unwrap();
+        add_subscriber(&site, consumer, attempts_max);
+
+        let declarer = if server.is_postgres() { "gen_random_uuid()" } else { "unhex(md5(''))" };
+        site.sql(&format!(
+            "INSERT INTO postbox.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
+             VALUES ('{consumer}', {declarer}, 'sql', '{options}', 1, 1, 1)"
+        ));
     }
     assert_eq!(attempts(&site), "billing:10 default:10 ten:10 three:3");
 
@@ -198,6 +216,8 @@ fn a_worker_with_single_grants_can_declare_itself(server: Server) {
     } else {
         site.sql(&format!(
             "CREATE USER {user};
+             CREATE PROCEDURE dispatch_leases() DO 1;
+             CREATE PROCEDURE subscribe() DO 1;
              GRANT EXECUTE ON PROCEDURE postbox.dispatch_leases TO {user};
              GRANT EXECUTE ON PROCEDURE postbox.subscribe TO {user}"
         ));

@@ -9,9 +9,11 @@ on_all_servers! {
     an_unknown_version_rests_until_a_new_worker_takes_it
     a_scheduled_worker_takes_all_that_rest
     a_type_without_a_handler_rests_and_still_steps_aside
+    two_versions_rest_and_wake_apart
+    a_retry_keeps_the_place_of_an_event_that_has_stepped_aside
 }
 
-const RESTING: &str = "SELECT count(*) FROM postbox.queue_lane WHERE due_at > '5000-01-01'";
+const RESTING: &str = "SELECT count(*) FROM postbox.queue_lane WHERE state = 'resting'";
 
 /// Publishes one `paid` event each for this many aggregates.
 fn publish_paid(site: &DeploySite, count: usize, version: i32) {
@@ -71,4 +73,38 @@ fn a_type_without_a_handler_rests_and_still_steps_aside(server: Server) {
 
     mail(&["paid"]).run_once(&site);
     assert_eq!(site.number("SELECT count(*) FROM effect"), 100);
+}
+
+fn two_versions_rest_and_wake_apart(server: Server) {
+    let (site, _relay) = site_with_relay(server);
+    let _old = mail(&["paid"]).start(&site);
+    publish_paid(&site, 3, 2);
+    publish_paid(&site, 2, 3);
+    site.wait_for_sql(RESTING, "5");
+
+    let _new = knows_version_2().start(&site);
+    site.wait_for_sql("SELECT count(*) FROM effect", "3");
+    site.wait_for_sql(
+        "SELECT count(*) FROM postbox.queue_lane WHERE missing_type = 'paid' AND missing_version = 3",
+        "2",
+    );
+}
+
+fn a_retry_keeps_the_place_of_an_event_that_has_stepped_aside(server: Server) {
+    let (site, _relay) = site_with_relay(server);
+    mail(&["placed", "paid"]).run_once(&site);
+    let worker = mail(&["placed"]).start(&site);
+    site.deliver("paid");
+    site.let_events_step_aside();
+    site.wait_for_sql("SELECT count(*) FROM postbox.queue WHERE reason = 'no_handler'", "1");
+    drop(worker);
+    site.deliver("placed");
+
+    let event_id =
+        site.folder.json(&["events", "list", "--consumer", "mail", "--state", "retry", "--json"])["event_id"].clone();
+    site.postbox(&format!("events retry {} --consumer mail --yes", event_id.as_str().unwrap()));
+    assert_eq!(site.sql("SELECT state FROM postbox.queue ORDER BY id"), [["suspect"], ["new"]]);
+
+    mail(&["placed", "paid"]).run_once(&site);
+    site.wait_for_effects("paid placed");
 }

@@ -14,7 +14,6 @@ on_both! {
     unlisted_types_are_ignored_and_counted_once
     a_listed_type_may_contain_a_comma
     sequence_order_passes_over_unlisted_types
-    a_stored_commit_policy_outlasts_its_key
     both_protocols_share_an_aggregate_in_order
     a_hung_worker_and_no_worker_look_different
     an_old_lease_from_take_is_no_live_worker
@@ -96,20 +95,6 @@ fn sequence_order_passes_over_unlisted_types(server: Server) {
     assert_eq!(site.status()["ignored"], 1);
 }
 
-/// The workers of release 0.6.0 that are not strict follow the stored policy.
-fn a_stored_commit_policy_outlasts_its_key(server: Server) {
-    let site = QueueSite::direct(server, "");
-    site.sql("UPDATE postbox.queue_consumer SET refuses_commit = TRUE");
-
-    site.configure("sink = 'queue'", "from = 'queue'\nhandler_commit = 'refuse'");
-    let step = ["handler_commit was removed in postbox 0.7.0", "hint: remove the key", "Upgrading from 0.6.0"];
-    site.folder.run(&["migrate"]).failed_with(2, &step);
-
-    site.configure("sink = 'queue'", "from = 'queue'\nlease = '1h'");
-    site.folder.ok(&["migrate"]);
-    assert_eq!(site.sql("SELECT consumer FROM postbox.queue_consumer WHERE refuses_commit"), [["billing"]]);
-}
-
 fn both_protocols_share_an_aggregate_in_order(server: Server) {
     let site = QueueSite::direct(server, "lease = '1h'");
     let _relay = site.folder.relay(&[]);
@@ -121,10 +106,7 @@ fn both_protocols_share_an_aggregate_in_order(server: Server) {
     assert_eq!(site.take(1).events, "");
 
     let call = if server.is_postgres() { "SELECT" } else { "CALL" };
-    site.sql(&format!("BEGIN; {call} postbox.begin_lease('{lease}'); COMMIT"));
-    assert_eq!(site.take(1).events, "", "the handler has committed, but is still running");
-
-    site.sql(&format!("{call} postbox.finish_lease('{lease}')"));
+    site.sql(&format!("BEGIN; {call} postbox.begin_lease('{lease}'); {call} postbox.finish_lease('{lease}'); COMMIT"));
     assert_eq!(site.apply(1), "a3");
 }
 

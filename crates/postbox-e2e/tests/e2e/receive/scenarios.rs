@@ -264,8 +264,15 @@ fn a_live_workers_lease_does_not_expire(site: &QueueSite) {
 fn a_crash_after_the_handlers_own_commit_is_not_retried(site: &QueueSite) {
     site.deliver("a1 a2");
     let lease = site.call_dispatch(1);
-    // The handler commits before `finish_lease`, so a retry could repeat its writes.
-    site.sql(&format!("BEGIN; {}; COMMIT", site.call_sql("begin_lease", &lease)));
+
+    // The handler commits before `finish_lease`, so a retry could repeat its writes. PostgreSQL refuses that commit.
+    let committed = site.try_sql(&format!("BEGIN; {}; COMMIT", site.call_sql("begin_lease", &lease)));
+    if site.server.is_postgres() {
+        assert!(committed.unwrap_err().contains("a handler must not commit"));
+        assert_eq!([site.complete(lease), site.apply(1)], ["a1", "a2"]);
+        return;
+    }
+    committed.unwrap();
 
     // The first poll gives the expired lease a grace period, and the second one ends the lease.
     for _ in 0..2 {

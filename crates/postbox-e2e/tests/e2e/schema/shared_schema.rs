@@ -80,3 +80,15 @@ mod mysql {
         assert_eq!(site.number("SELECT count(*) FROM postbox.queue"), 1);
     }
 }
+
+#[cfg(feature = "server-tests")]
+#[test]
+fn an_installation_on_mysql_drops_no_routine_of_the_application() {
+    for routine in ["subscribe", "dispatch"] {
+        let site = Site::new(Server::MySql);
+        site.sql(&format!("CREATE PROCEDURE {routine}() SELECT 'mine'"));
+
+        site.folder.run(&["setup"]).failed_with(1, &[&format!("already has routine {routine}")]);
+        assert_eq!(site.value(&format!("CALL {routine}()")), "mine");
+    }
+}

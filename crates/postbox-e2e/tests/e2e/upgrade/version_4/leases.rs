@@ -158,11 +158,14 @@ impl Queue {
         let held: BTreeMap<String, String> = toml::from_str(&VERSION.read(&format!("{}.held", self.fixture))).unwrap();
         self.finish(&held["open"]);
         self.finish(&held["batch"]);
-        // This handler called `begin_lease` before the upgrade.
-        self.call(&["finish_lease"], &held["started"]);
         self.database.complete(&held["take-open"]);
+        self.applies(&[(FROM_SECOND, &["open", "take-open"]), (ONLY_THIRD, &["batch-1", "batch-2"])]);
 
-        self.applies(&[(FROM_SECOND, &["open", "started", "take-open"]), (ONLY_THIRD, &["batch-1", "batch-2"])]);
+        // This handler has committed by itself before the upgrade. On PostgreSQL, the migration makes its event dead.
+        if self.database.is_mysql {
+            self.call(&["finish_lease"], &held["started"]);
+            self.applies(&[(FROM_SECOND, &["started"])]);
+        }
     }
 
     /// An overdue lease is given up when it next expires. The others become overdue first.
@@ -199,7 +202,8 @@ impl Queue {
         assert!(dead.contains("the outcome is dead") && dead.contains("the outcome is ended"), "{dead}");
 
         self.folder.ok(&["events", "retry", "--consumer", "billing", "--state", "dead", "--yes"]);
-        self.applies(&[(ALL, &["committed", "dead", "ended"])]);
+        let retried = ["committed", "dead", "ended", "started"];
+        self.applies(&[(ALL, if self.database.is_mysql { &retried[..3] } else { &retried })]);
     }
 }
 

@@ -31,15 +31,6 @@ BEGIN
   ON DUPLICATE KEY UPDATE is_subscribed = TRUE;
 END;;
 
--- Has no effect on this release. It keeps a relay of release 0.6.0 without a sink from printing the first events.
-CREATE PROCEDURE {schema}.expect_consumers()
-MODIFIES SQL DATA
-BEGIN
-  INSERT INTO {schema}.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('setup', 1, '', 1, utc_timestamp())
-  ON DUPLICATE KEY UPDATE version = version;
-END;;
-
 -- Ends a subscription. The consumer keeps the events that it has already received.
 CREATE PROCEDURE {schema}.unsubscribe(name text CHARACTER SET utf8mb4)
 MODIFIES SQL DATA

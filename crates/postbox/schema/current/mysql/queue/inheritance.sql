@@ -137,13 +137,13 @@ BEGIN
   STRAIGHT_JOIN {schema}.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id;
 
   INSERT INTO {schema}.queue (
-    consumer, id, event_id, lane, aggregate_lane, state, is_raw, received_at, error, aggregate_seq, schema_version,
-    topic, event_type, aggregate_type, aggregate_id, content_type, headers, payload, digest, published_at)
+    consumer, id, event_id, lane, aggregate_lane, state, reason, error, is_raw, received_at, aggregate_seq,
+    schema_version, topic, event_type, aggregate_type, aggregate_id, content_type, headers, payload, digest, published_at)
   SELECT
     who, f.id, f.event_id, IF(ordered, f.lane, f.event_id), IF(ordered, NULL, nullif(f.lane, f.event_id)),
-    'aside', FALSE, utc_timestamp(6), 'its type is new, so it is kept for a handler', f.aggregate_seq, f.schema_version,
-    f.topic, CONVERT(f.event_type USING utf8mb4), f.aggregate_type, f.aggregate_id, f.content_type, f.headers, f.payload,
-    f.digest, coalesce(f.published_at, f.stored_at)
+    'aside', 'new_type', 'its type is new, so it is kept for a handler', FALSE, utc_timestamp(6), f.aggregate_seq,
+    f.schema_version, f.topic, CONVERT(f.event_type USING utf8mb4), f.aggregate_type, f.aggregate_id, f.content_type,
+    f.headers, f.payload, f.digest, coalesce(f.published_at, f.stored_at)
   FROM JSON_TABLE(ids, '$[*]' COLUMNS (id bigint PATH '$')) p
   STRAIGHT_JOIN {schema}.queue_future f FORCE INDEX (PRIMARY) ON f.id = p.id
   WHERE f.headers IS NOT NULL;

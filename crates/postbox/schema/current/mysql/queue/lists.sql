@@ -1,5 +1,17 @@
 -- A consumer's lists of types and topics: what its declarations add up to, and how an operator replaces the result.
 
+-- Whether a declaration asks for all types, with and without the replaced ones. A configuration without a list does, unless a
+-- worker or SQL has one. It is a view, so that relays and commands can read the answer too.
+CREATE SQL SECURITY INVOKER VIEW {schema}.queue_wanted AS
+SELECT d.consumer, counted.with_replaced, (
+  max(json_contains(d.options, '{"event_types": null}'))
+  OR max(d.kind IN ('file', 'option') AND NOT json_contains_path(d.options, 'one', '$.event_types'))
+    AND NOT max(d.kind IN ('worker', 'sql') AND json_contains_path(d.options, 'one', '$.event_types'))
+) IS TRUE AS wants_all
+FROM {schema}.queue_declaration d
+JOIN (SELECT TRUE AS with_replaced UNION ALL SELECT FALSE) counted ON counted.with_replaced OR d.replaced_us IS NULL
+GROUP BY d.consumer, counted.with_replaced;
+
 DELIMITER ;;
 
 -- Adds those of `items` to the JSON array `list` that it lacks and that `allowed` has, unless that is null.
@@ -26,18 +38,12 @@ BEGIN
   END WHILE;
 END;;
 
--- Whether a declaration asks for all types. A configuration without a list does, unless a worker or SQL has one.
+-- Reads the view queue_wanted.
 CREATE PROCEDURE {schema}.queue_wants_all(who varbinary(255), counts_replaced boolean, OUT wants_all boolean)
 READS SQL DATA
-BEGIN
-  SELECT (
-    max(json_contains(d.options, '{"event_types": null}'))
-    OR max(d.kind IN ('file', 'option') AND NOT json_contains_path(d.options, 'one', '$.event_types'))
-      AND NOT max(d.kind IN ('worker', 'sql') AND json_contains_path(d.options, 'one', '$.event_types'))
-  ) IS TRUE INTO wants_all
-  FROM {schema}.queue_declaration d
-  WHERE d.consumer = who AND d.lapsed_us IS NULL AND (counts_replaced OR d.replaced_us IS NULL);
-END;;
+SELECT count(*) > 0 INTO wants_all
+FROM {schema}.queue_wanted w
+WHERE w.consumer = who AND w.with_replaced = counts_replaced AND w.wants_all;;
 
 -- Whether a consumer must never ignore this type. An empty list stands for all types, whose events wait for a handler
 -- instead of failing. An event without a type is wanted, because the receiver may have looked in the wrong field.
@@ -68,7 +74,7 @@ finding: BEGIN
   DECLARE lists CURSOR FOR
     SELECT d.options
     FROM {schema}.queue_declaration d
-    WHERE d.consumer = who AND d.lapsed_us IS NULL AND (d.kind = 'worker' OR d.replaced_us IS NULL);
+    WHERE d.consumer = who AND (d.kind = 'worker' OR d.replaced_us IS NULL);
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET items = NULL;
 
   SELECT json_extract(d.options, '$.event_types') INTO items
@@ -85,7 +91,7 @@ finding: BEGIN
     max(d.kind <> 'worker' AND json_contains_path(d.options, 'one', '$.event_types'))
   INTO has_more, is_configured
   FROM {schema}.queue_declaration d
-  WHERE d.consumer = who AND d.lapsed_us IS NULL;
+  WHERE d.consumer = who;
 
   IF has_more IS NOT TRUE OR caller IS NOT NULL AND NOT is_configured THEN
     LEAVE finding;
@@ -120,7 +126,7 @@ BEGIN
   DECLARE declarations CURSOR FOR
     SELECT d.declarer, d.options, d.kind IN ('file', 'option'), d.replaced_us IS NOT NULL
     FROM {schema}.queue_declaration d
-    WHERE d.consumer = who AND d.lapsed_us IS NULL
+    WHERE d.consumer = who
     FOR UPDATE;
   DECLARE CONTINUE HANDLER FOR NOT FOUND SET caller = NULL;
 
@@ -200,7 +206,7 @@ BEGIN
 
     SELECT count(*) > 0 INTO has_file
     FROM {schema}.queue_declaration d
-    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL AND d.lapsed_us IS NULL;
+    WHERE d.consumer = who AND d.kind = 'file' AND d.replaced_us IS NULL;
 
     -- The routes of an earlier file would still bring events under these topics.
     UPDATE {schema}.queue_declaration d
@@ -225,8 +231,9 @@ BEGIN
   IF types <> '[]' THEN
     -- The kept events of new types stay.
     UPDATE {schema}.queue e FORCE INDEX (queue_state)
-    SET e.state = 'discarded', e.error = 'its type was removed from the consumer', e.discarded_by = NULL
-    WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NOT NULL
+    SET e.state = 'discarded', e.reason = 'type_removed', e.error = 'its type was removed from the consumer',
+      e.discarded_by = NULL
+    WHERE e.consumer = who AND e.state = 'aside' AND e.reason = 'no_handler'
       AND NOT json_contains(types, json_quote(e.event_type));
     SET discarded = row_count();
 

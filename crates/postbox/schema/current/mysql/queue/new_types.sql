@@ -1,7 +1,7 @@
 -- Events of a type that is new. A handler for such a type is probably on its way, so nobody ignores them yet.
 --
 -- A type is new for one hour from its first event. A consumer that does not want the type keeps its events in the state
--- `aside`, without a retry_at, and they return as in unhandled.sql. For the consumers that do not exist yet, the stream
+-- `aside`, for the reason `new_type`, and they return as in unhandled.sql. For the consumers that do not exist yet, the stream
 -- `main` also stores them in queue_future; see inheritance.sql.
 --
 -- Each procedure that writes needs the consumer's lock.
@@ -25,12 +25,12 @@ BEGIN
   REPLACE INTO {schema}.queue_ignored (consumer, event_id, event_type, ignored_at)
   SELECT who, e.event_id, type, utc_timestamp(6)
   FROM {schema}.queue e FORCE INDEX (queue_state)
-  WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NULL AND CAST(e.event_type AS binary) = type
+  WHERE e.consumer = who AND e.state = 'aside' AND NOT (e.reason <=> 'no_handler') AND CAST(e.event_type AS binary) = type
   ORDER BY e.lane, e.aggregate_seq, e.id
   LIMIT events_max;
 
   DELETE FROM {schema}.queue
-  WHERE consumer = who AND state = 'aside' AND retry_at IS NULL AND CAST(event_type AS binary) = type
+  WHERE consumer = who AND state = 'aside' AND NOT (reason <=> 'no_handler') AND CAST(event_type AS binary) = type
   ORDER BY lane, aggregate_seq, id
   LIMIT events_max;
   SET dropped = row_count();

@@ -18,6 +18,7 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE start, first_id bigint;
   DECLARE first_due datetime(6);
+  DECLARE is_dead boolean;
   DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
 
   SELECT l.head INTO start
@@ -25,8 +26,8 @@ BEGIN
   WHERE l.consumer = name AND l.lane = this;
 
   -- The lane is due no earlier than now, so it goes behind the lanes that are already waiting.
-  SELECT e.id, IF(e.state = 'dead', '9999-12-31', greatest(coalesce(e.retry_at, utc_timestamp(6)), utc_timestamp(6)))
-  INTO first_id, first_due
+  SELECT e.id, e.state = 'dead', greatest(coalesce(e.retry_at, utc_timestamp(6)), utc_timestamp(6))
+  INTO first_id, is_dead, first_due
   FROM {schema}.queue e FORCE INDEX (PRIMARY)
   WHERE e.consumer = name AND e.lane = this AND e.id >= start AND e.state IN ('new', 'suspect', 'dead')
   ORDER BY e.id
@@ -37,7 +38,10 @@ BEGIN
     WHERE consumer = name AND lane = this;
   ELSE
     UPDATE {schema}.queue_lane
-    SET head = first_id, due_at = first_due, lease = NULL, last = NULL
+    SET head = first_id,
+      state = IF(is_dead, 'blocked', 'scheduled'),
+      due_at = IF(is_dead, TIMESTAMP '9999-12-31 00:00:00', first_due),
+      lease = NULL, last = NULL, missing_type = NULL, missing_version = NULL
     WHERE consumer = name AND lane = this;
   END IF;
 END;;

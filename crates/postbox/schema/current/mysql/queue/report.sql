@@ -68,7 +68,6 @@ END;;
 --   with_transaction     Running leases, which are lost if their transaction is gone.
 --   without_transaction  Running leases, which are lost if they have ended.
 --   until_empty          True to ask for `is_drained`.
---   strict               True to refuse a handler's own commit, whatever the consumer's policy is.
 --
 -- Selects the columns of take(), `refuses_commit` and `status`. The rows of each lease are adjacent. In the first row,
 -- only `status` counts. It is a JSON object with `lost`, `is_drained`, and `lease_ms`, for which the worker's leases are
@@ -95,7 +94,7 @@ BEGIN
   DECLARE lost, summary mediumtext CHARACTER SET utf8mb4 DEFAULT '[]';
   DECLARE types, late, notices, reason, obstacle longtext CHARACTER SET utf8mb4;
   DECLARE term_ms bigint;
-  DECLARE paused, refuses, is_fresh, revised, is_time, must_warn, may_end, must_wait, waits, drained boolean DEFAULT FALSE;
+  DECLARE paused, is_fresh, revised, is_time, must_warn, may_end, must_wait, waits, drained boolean DEFAULT FALSE;
 
   IF (
     max BETWEEN 0 AND 10000 AND batch BETWEEN 1 AND 10000 AND concurrency >= 1
@@ -115,11 +114,10 @@ BEGIN
     SELECT c.lease_ms, c.is_paused OR (c.paused_until > utc_timestamp(6)) IS TRUE,
       IF(c.paused_until > utc_timestamp(6), c.pause_reason, NULL),
       c.may_replace IS NOT NULL,
-      c.refuses_commit OR json_contains(report, '{"strict": true}'),
       w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
       w.id IS NULL OR w.revision <> c.revision,
       to_seconds(w.seen_at) DIV 5 < to_seconds(utc_timestamp(6)) DIV 5
-    INTO term_ms, paused, reason, waits, refuses, is_fresh, revised, is_time
+    INTO term_ms, paused, reason, waits, is_fresh, revised, is_time
     FROM {schema}.queue_consumer c
     LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = caller
     WHERE c.consumer = who;
@@ -208,7 +206,7 @@ BEGIN
       IF(p.n = 1, NULL, {schema}.queue_uuid(e.event_id)) AS event_id,
       e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq, e.schema_version,
       e.content_type, e.headers, e.payload, e.topic, e.attempts, e.received_at,
-      refuses AS refuses_commit,
+      TRUE AS refuses_commit,  -- the libraries of release 0.7.0 count the columns
       IF(p.n = 1, summary, concat(
         '{"published_at": "', date_format(coalesce(e.published_at, e.received_at), '%Y-%m-%dT%H:%i:%s.%fZ'),
         '", "is_backfill": ', IF(e.is_backfill, 'true', 'false'),

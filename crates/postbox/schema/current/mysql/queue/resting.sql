@@ -1,8 +1,8 @@
 -- Lanes whose first event no running worker can handle. Such a lane rests, and costs nothing until that has changed.
 --
 -- A worker declares its types, but the versions that it lacks show only when it refuses an event. A version is written as
--- `VERSION TYPE`. A resting lane is due in the year 9000, at a time that stands for that version. So one step through the index
--- finds each version, and each heartbeat checks whether its lanes may still rest.
+-- `VERSION TYPE`. One step through the index of due lanes finds each version that a resting lane
+-- misses, and each heartbeat checks whether its lanes may still rest.
 
 DELIMITER ;;
 
@@ -78,31 +78,32 @@ BEGIN
   CALL {schema}.queue_find_takers(who, type, version, gets_type, has_handler, has_taker);
   CALL {schema}.queue_wants(who, type, is_wanted);
 
-  SELECT (type IS NOT NULL AND is_wanted AND NOT has_taker AND (has_handler OR count(*) > 0)) IS TRUE INTO rests
+  SELECT (is_wanted AND NOT has_taker AND (has_handler OR count(*) > 0)) IS TRUE INTO rests
   FROM {schema}.queue_unhandled u
   STRAIGHT_JOIN {schema}.queue e FORCE INDEX (PRIMARY) ON e.consumer = u.consumer AND e.lane = u.lane AND e.id = u.id
   WHERE u.consumer = who AND u.event_type = exact AND u.lane <> this AND u.since > utc_timestamp(6) - INTERVAL 5 MINUTE
     AND e.state = 'suspect' AND e.last_outcome = 'unhandled';
 END;;
 
--- Moves `rests_at` on to the next version whose lanes rest, and gives one of its lanes. Begin with null. It is null after the last.
+-- Moves `type` and `version` on to the next version whose lanes rest, and gives one of those lanes. Begin with null. `type` is
+-- null after the last.
 CREATE PROCEDURE {schema}.queue_next_resting(
-  who            varbinary(255),
-  INOUT rests_at datetime(6),
-  OUT this       binary(16),
-  OUT type       longtext CHARACTER SET utf8mb4,
-  OUT version    int
+  who           varbinary(255),
+  INOUT type    longtext CHARACTER SET utf8mb4,
+  INOUT version int,
+  OUT this      binary(16)
 )
 READS SQL DATA
 BEGIN
-  DECLARE start datetime(6) DEFAULT coalesce(rests_at, '8999-01-01');
-  DECLARE CONTINUE HANDLER FOR NOT FOUND SET rests_at = NULL;
+  DECLARE last_type varbinary(1020) DEFAULT coalesce(type, '');
+  DECLARE last_version int DEFAULT coalesce(version, 0);
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET type = NULL;
 
-  SELECT l.due_at, l.lane, e.event_type, e.schema_version INTO rests_at, this, type, version
+  SELECT l.missing_type, l.missing_version, l.lane INTO type, version, this
   FROM {schema}.queue_lane l FORCE INDEX (queue_lane_due)
-  LEFT JOIN {schema}.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
-  WHERE l.consumer = who AND l.due_at > start AND l.due_at < '9999-01-01'
-  ORDER BY l.due_at
+  WHERE l.consumer = who AND l.due_at = TIMESTAMP '9999-12-31 00:00:00'
+    AND (l.missing_type > last_type OR l.missing_type = last_type AND l.missing_version > last_version)
+  ORDER BY l.missing_type, l.missing_version
   LIMIT 1;
 END;;
 
@@ -110,25 +111,27 @@ END;;
 CREATE PROCEDURE {schema}.queue_wake(who varbinary(255))
 MODIFIES SQL DATA
 waking: BEGIN
-  DECLARE rests_at datetime(6);
+  DECLARE exact varbinary(1020);
   DECLARE this binary(16);
   DECLARE type longtext CHARACTER SET utf8mb4;
   DECLARE version int;
   DECLARE rests boolean;
 
   LOOP
-    CALL {schema}.queue_next_resting(who, rests_at, this, type, version);
+    CALL {schema}.queue_next_resting(who, type, version, this);
 
-    IF rests_at IS NULL THEN
+    IF type IS NULL THEN
       LEAVE waking;
     END IF;
 
     CALL {schema}.queue_may_rest(who, type, version, this, rests);
 
     IF NOT rests THEN
+      SET exact = type;
+
       UPDATE {schema}.queue_lane FORCE INDEX (queue_lane_due)
-      SET due_at = utc_timestamp(6)
-      WHERE consumer = who AND due_at = rests_at
+      SET state = 'scheduled', due_at = utc_timestamp(6), missing_type = NULL, missing_version = NULL
+      WHERE consumer = who AND due_at = TIMESTAMP '9999-12-31 00:00:00' AND missing_type = exact AND missing_version = version
       ORDER BY lane
       LIMIT 1000;
     END IF;

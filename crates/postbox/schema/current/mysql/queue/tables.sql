@@ -21,9 +21,10 @@ CREATE TABLE {schema}.queue_consumer (
   dead_blocks    boolean        NOT NULL,           -- whether a dead event blocks the rest of its lane
   is_paused      boolean        NOT NULL DEFAULT FALSE,
 
-  -- The server cannot refuse a handler's own commit. A library does that where it sees the call.
+  -- Unused. Release 0.7.0 requires it.
   refuses_commit boolean        NOT NULL DEFAULT FALSE,
-  event_types    mediumtext CHARACTER SET utf8mb4,  -- a JSON array, or null for all types
+
+  event_types    mediumtext CHARACTER SET utf8mb4,  -- a JSON array, or null for all types; see lists.sql
 
   -- The rules by which the receiver finds an event's fields in a message: `whole` or `legacy`. They decide ids and
   -- lanes, so a consumer keeps those with which it was registered.
@@ -98,7 +99,7 @@ CREATE TABLE {schema}.queue_declaration (
   first_us      bigint         NOT NULL,  -- when any process first declared these options
   live_until_us bigint         NOT NULL,  -- a relay extends this; a worker's heartbeats count too
   replaced_us   bigint,                   -- since when another file or SQL call is in its place
-  lapsed_us     bigint,                   -- when a relay of release 0.5.0 ended it
+  lapsed_us     bigint,                   -- always null; release 0.7.0 reads it
 
   PRIMARY KEY (consumer, declarer)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;
@@ -161,9 +162,17 @@ CREATE TABLE {schema}.queue_topic (
 --
 --   skipped    It is dead, but blocks nothing.
 --   early      It waits for a lower aggregate_seq.
---   discarded  An operator has given it up, or it was set aside because it may have been applied before.
---   aside      It has stepped aside or is kept, and returns when a worker has a handler for it; see unhandled.sql.
+--   discarded  It was given up, by an operator or for its `reason`.
+--   aside      It returns when a worker has a handler for it; see unhandled.sql.
 --   reread     It is an undecodable message that an operator has retried.
+--
+-- `error` is text for people. Where postbox itself has taken an event out of its lane, `reason` names the cause:
+--
+--   no_handler       aside: the consumer wants its type, but no worker has had a handler for five minutes
+--   new_type         aside: its type is new, so it is kept for a handler; a relay of release 0.7.0 stores null instead
+--   type_removed     discarded: it was aside when an operator removed its type from the consumer
+--   possible_repeat  discarded: it came again, and is older than the inbox remembers
+--   reused_id        skipped: it came with the id of another event
 CREATE TABLE {schema}.queue (
   consumer       varbinary(255) NOT NULL,
   lane           binary(16)     NOT NULL,                -- a hash of the aggregate
@@ -173,7 +182,7 @@ CREATE TABLE {schema}.queue (
   is_raw         boolean        NOT NULL,                -- an undecodable message, which a retry decodes again
   received_at    datetime(6)    NOT NULL,
   attempts       int            NOT NULL DEFAULT 0,      -- failures while running alone
-  retry_at       datetime(6),
+  retry_at       datetime(6),                            -- no worker gets it before this time
   aggregate_seq  bigint,
   schema_version int            NOT NULL,
   topic          longtext       NOT NULL,
@@ -194,6 +203,7 @@ CREATE TABLE {schema}.queue (
   is_backfill    boolean        NOT NULL DEFAULT FALSE,
   is_repeat      boolean        NOT NULL DEFAULT FALSE,  -- a rebuild delivers it again, so its handler publishes nothing
   aggregate_lane binary(16),                             -- while it has a lane of its own, that of its aggregate; see order.sql
+  reason         varbinary(32),
 
   PRIMARY KEY (consumer, lane, id),
   KEY queue_state (consumer, state, lane, aggregate_seq, id),
@@ -253,18 +263,26 @@ CREATE TABLE {schema}.queue_outage (
   PRIMARY KEY (consumer, event_type)
 ) ENGINE = InnoDB;
 
--- One row for each lane that has events. While it is leased, the lease covers the events from `head` to `last`.
+-- One row for each lane that has events. Its state says what the lane's first event waits for:
+--
+--   scheduled  A worker, which takes it from `due_at` on.
+--   leased     The end of its `lease`, which covers the events from `head` to `last`.
+--   blocked    An operator, because it is dead.
+--   resting    A worker with a handler for `missing_version` of `missing_type`; see resting.sql.
 CREATE TABLE {schema}.queue_lane (
-  consumer varbinary(255) NOT NULL,
-  lane     binary(16)     NOT NULL,
-  head     bigint         NOT NULL,  -- no event in the lane has a lower id
-  due_at   datetime(6),              -- null while leased, the year 9999 while blocked; see resting.sql
-  lease    binary(16),
-  last     bigint,
+  consumer        varbinary(255) NOT NULL,
+  lane            binary(16)     NOT NULL,
+  head            bigint         NOT NULL,  -- no event in the lane has a lower id
+  due_at          datetime(6),              -- null while leased; the last day of 9999 while no time would make it due
+  lease           binary(16),
+  last            bigint,
+  state           varbinary(9)   NOT NULL DEFAULT 'scheduled',
+  missing_type    varbinary(1020),
+  missing_version int,
 
   PRIMARY KEY (consumer, lane),
-  KEY queue_lane_due (consumer, due_at),
-  KEY queue_lane_lease (lease)
+  KEY queue_lane_lease (lease),
+  KEY queue_lane_due (consumer, due_at, missing_type, missing_version)
 ) ENGINE = InnoDB;
 
 -- One row for each batch in progress. It has no secondary index, so that a handler locks nothing but this row.

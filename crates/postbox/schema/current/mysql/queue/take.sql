@@ -74,7 +74,7 @@ BEGIN
 
   IF first_id IS NOT NULL THEN
     UPDATE {schema}.queue_lane
-    SET head = first_id, last = last_id, lease = lease_id, due_at = NULL
+    SET state = 'leased', head = first_id, last = last_id, lease = lease_id, due_at = NULL
     WHERE consumer = name AND lane = this;
   ELSEIF is_passed THEN
     CALL {schema}.queue_pass_over(name, this, event_id, NULL, others);

@@ -98,7 +98,8 @@ passing: BEGIN
 
   IF is_kept THEN
     UPDATE {schema}.queue
-    SET state = 'aside', retry_at = NULL, last_outcome = NULL, error = 'its type is new, so it is kept for a handler'
+    SET state = 'aside', reason = 'new_type', retry_at = NULL, last_outcome = NULL,
+      error = 'its type is new, so it is kept for a handler'
     WHERE consumer = who AND lane = this AND id = event;
 
     INSERT INTO {schema}.queue_unhandled (consumer, event_type, since, aside_at)
@@ -131,10 +132,10 @@ passing: BEGIN
     CALL {schema}.queue_note_unhandled(who, type, this, event, report IS NOT NULL OR gets_type, may_wait, steps_aside);
   END IF;
 
-  -- The view queue_event shows both states as `retry`, and the time tells them apart.
   UPDATE {schema}.queue
   SET state = IF(steps_aside, 'aside', 'suspect'),
-    retry_at = IF(steps_aside, '9999-06-01', utc_timestamp(6)),
+    reason = IF(steps_aside, 'no_handler', NULL),
+    retry_at = utc_timestamp(6),
     last_outcome = 'unhandled',
     error = CASE
       WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
@@ -153,12 +154,10 @@ passing: BEGIN
 
   UPDATE {schema}.queue_lane
   SET head = event,
-    due_at = IF(
-      rests,
-      TIMESTAMP '9000-01-01 00:00:00'
-        + INTERVAL CAST(conv(left(sha2(concat(version, ' ', type), 256), 11), 16, 10) AS unsigned) MICROSECOND,
-      utc_timestamp(6) + INTERVAL 5 SECOND
-    )
+    state = IF(rests, 'resting', 'scheduled'),
+    due_at = IF(rests, TIMESTAMP '9999-12-31 00:00:00', utc_timestamp(6) + INTERVAL 5 SECOND),
+    missing_type = IF(rests, type, NULL),
+    missing_version = IF(rests, version, NULL)
   WHERE consumer = who AND lane = this;
 END;;
 
@@ -238,6 +237,7 @@ BEGIN
   IF has_late IS NOT NULL THEN
     UPDATE {schema}.queue e FORCE INDEX (queue_state)
     SET e.state = IF(e.last_outcome <=> 'overtaken', 'skipped', 'suspect'),
+      e.reason = NULL,
       e.retry_at = NULL,
       e.error = IF(e.last_outcome <=> 'overtaken', concat(
         'the event is late, because its aggregate moved on while it had no handler; hint: retry it if ',
@@ -251,7 +251,12 @@ BEGIN
     -- MySQL assigns from left to right, so `head` must come last.
     INSERT INTO {schema}.queue_lane (consumer, lane, head, due_at)
     VALUES (who, this, first_id, utc_timestamp(6))
-    ON DUPLICATE KEY UPDATE due_at = IF(first_id < head, utc_timestamp(6), due_at), head = least(head, first_id);
+    ON DUPLICATE KEY UPDATE
+      state = IF(first_id < head, 'scheduled', state),
+      due_at = IF(first_id < head, utc_timestamp(6), due_at),
+      missing_type = IF(first_id < head, NULL, missing_type),
+      missing_version = IF(first_id < head, NULL, missing_version),
+      head = least(head, first_id);
   END IF;
 
   IF has_late THEN

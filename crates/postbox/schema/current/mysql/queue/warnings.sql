@@ -28,7 +28,6 @@ BEGIN
   DECLARE has_aside, is_wanted, is_coming, is_refused boolean;
   DECLARE size, place, version int DEFAULT 0;
   DECLARE leases, worker text CHARACTER SET utf8mb4;
-  DECLARE rests_at datetime(6);
   DECLARE this binary(16);
   DECLARE unhandled CURSOR FOR
     SELECT u.event_type, u.aside_at IS NOT NULL
@@ -66,7 +65,7 @@ BEGIN
   END IF;
 
   REPEAT
-    CALL {schema}.queue_next_resting(who, rests_at, this, type, version);
+    CALL {schema}.queue_next_resting(who, type, version, this);
 
     SELECT count(*) > 0 INTO is_refused
     FROM {schema}.queue_worker w
@@ -83,7 +82,7 @@ BEGIN
         list, json_object('code', 'version', 'subject', concat(version, ' ', type), 'text', message)
       );
     END IF;
-  UNTIL rests_at IS NULL END REPEAT;
+  UNTIL type IS NULL END REPEAT;
 
   -- No index has the types, so this counts the events of all.
   SELECT count(*) INTO size

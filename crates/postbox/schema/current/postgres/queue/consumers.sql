@@ -31,17 +31,6 @@ BEGIN
   WHERE c.is_subscribed IS NOT TRUE;
 END $body$;
 
--- Has no effect on this release. It keeps a relay of release 0.6.0 without a sink from printing the first events.
-CREATE FUNCTION {schema}.expect_consumers()
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-BEGIN
-  INSERT INTO {schema}.migration (part, version, checksum)
-  VALUES ('setup', 1, '')
-  ON CONFLICT DO NOTHING;
-END $body$;
-
 -- Ends a subscription. The consumer keeps the events that it has already received.
 CREATE FUNCTION {schema}.unsubscribe(consumer text)
 RETURNS void

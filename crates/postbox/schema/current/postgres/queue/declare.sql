@@ -162,8 +162,7 @@ BEGIN
   SET options = excluded.options,
     declared_us = excluded.declared_us,
     live_until_us = excluded.live_until_us,
-    replaced_us = NULL,
-    lapsed_us = NULL;
+    replaced_us = NULL;
 
   PERFORM {schema}.queue_choose_order(consumer);
 END $body$;

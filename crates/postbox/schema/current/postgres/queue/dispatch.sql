@@ -122,7 +122,7 @@ CREATE FUNCTION {schema}.queue_serve(
   held            text,
   max             integer,
   batch           integer,
-  is_strict       boolean,
+  is_strict       boolean,                       -- unused; a call that began before the migration passes it
   needs_heartbeat boolean,
   OUT events      text,
   OUT lease_ms    bigint,
@@ -174,7 +174,6 @@ BEGIN
   END IF;
 
   policy := stored.policy;
-  policy.refuses_commit := policy.refuses_commit OR is_strict;
   policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
   policy.rate := coalesce(stored.rate, policy.rate);
   lease_ms := policy.lease_ms;
@@ -295,7 +294,7 @@ AS $body$
       SELECT
       FROM {schema}.queue_lease s
       WHERE s.consumer = $1
-        AND (s.state NOT IN ('open', 'started') OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
+        AND (s.state <> 'open' OR s.is_overdue AND s.expires_at > now() - interval '2 s'))
   FROM {schema}.queue_consumer c
   WHERE c.consumer = $1
 $body$;

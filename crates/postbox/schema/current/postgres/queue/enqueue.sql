@@ -33,7 +33,11 @@ BEGIN
 
   FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
     UPDATE {schema}.queue_lane l
-    SET head = heads[this], due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END
+    SET head = heads[this],
+      state = CASE WHEN l.state = 'leased' THEN l.state ELSE 'scheduled' END,
+      due_at = CASE WHEN l.state <> 'leased' THEN now() END,
+      missing_type = NULL,
+      missing_version = NULL
     WHERE l.consumer = consumer AND l.lane = lanes[this];
   END LOOP;
 END $body$;
@@ -95,7 +99,8 @@ CREATE FUNCTION {schema}.queue_store(
   digests         bigint[],
   published_us    bigint[]  DEFAULT NULL,
   repeats         boolean[] DEFAULT NULL,
-  revision        bigint    DEFAULT NULL
+  revision        bigint    DEFAULT NULL,
+  reasons         text[]    DEFAULT NULL
 )
 RETURNS integer
 LANGUAGE plpgsql
@@ -210,7 +215,7 @@ BEGIN
       consumer, id, event_id, lane, state, is_raw,
       error, topic, event_type, aggregate_type, aggregate_id, aggregate_seq,
       schema_version, content_type, headers, payload, digest, last_outcome,
-      published_at, is_backfill, is_repeat, aggregate_lane)
+      published_at, is_backfill, is_repeat, aggregate_lane, reason)
     SELECT
       consumer, coalesce(past_ids[n], last_id + n), event_ids[n], lanes[n],
       replace(states[n], 'raw', 'skipped'), states[n] = 'raw',
@@ -218,7 +223,7 @@ BEGIN
       schema_versions[n], content_types[n], headers[n], payloads[n], digests[n],
       CASE WHEN past_ids IS NOT NULL THEN 'past' END,
       timestamptz 'epoch' + published_us[n] * interval '1 us', past_ids IS NOT NULL, repeats[n] IS TRUE,
-      nullif(aggregate_lanes[n], event_ids[n])
+      nullif(aggregate_lanes[n], event_ids[n]), reasons[n]
     FROM generate_series(1, total) n
     WHERE states[n] <> 'ignored' AND is_duplicate[n] IS NOT TRUE
     RETURNING e.lane, e.id, e.state)
@@ -302,7 +307,7 @@ BEGIN
   RETURNING r.last_id INTO STRICT new_id;
 
   UPDATE {schema}.queue e
-  SET id = new_id, state = 'suspect', attempts = 0, retry_at = NULL
+  SET id = new_id, state = 'suspect', reason = NULL, attempts = 0, retry_at = NULL
   WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
   PERFORM {schema}.queue_open_lanes(consumer, ARRAY[lane], ARRAY[new_id]);

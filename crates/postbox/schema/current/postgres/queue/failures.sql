@@ -84,7 +84,7 @@ BEGIN
   address := {schema}.queue_seize(lease);
 
   SELECT CASE
-    WHEN outcome = 'ended' OR s.state = 'started' THEN true
+    WHEN outcome = 'ended' THEN true
     WHEN outcome = 'deferred' THEN false
     WHEN cardinality(s.lanes) > 1 OR s.firsts[1] < s.lasts[1] THEN false
     WHEN outcome = 'unhandled' AND c.event_types IS NOT NULL THEN false

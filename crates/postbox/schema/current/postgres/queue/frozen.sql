@@ -4,6 +4,14 @@
 -- twelve leases. Another worker's heartbeat then terminates its sessions, which only the same login or a privileged one may
 -- do. For other logins, begin_lease() sets the server's own timeouts.
 
+-- How long a handler's transaction may last, or null if its worker has no timeout.
+CREATE FUNCTION {schema}.queue_time_limit_ms(timeout_ms integer, lease_ms bigint)
+RETURNS bigint
+LANGUAGE sql IMMUTABLE
+AS $body$
+  SELECT nullif($1, 0) + greatest($2, 3000)
+$body$;
+
 -- Terminates the session whose transaction `holder` has locked a lease for more than a second. Does nothing without the
 -- privilege. It runs as the login, because the session belongs to the login, and not to a role that the login has set.
 CREATE FUNCTION {schema}.queue_terminate(holder xid)
@@ -41,8 +49,9 @@ BEGIN
     FROM {schema}.queue_worker w
     JOIN {schema}.queue_consumer c ON c.consumer = consumer
     WHERE w.consumer = consumer
+      AND w.timeout_ms IS NOT NULL
       AND w.seen_at < now() - margin
-        - (w.timeout_ms + greatest(c.lease_ms, 3000) * CASE w.timeout_ms WHEN 0 THEN 12 ELSE 1 END) * interval '1 ms'
+        - coalesce({schema}.queue_time_limit_ms(w.timeout_ms, c.lease_ms), 12 * greatest(c.lease_ms, 3000)) * interval '1 ms'
   LOOP
     RETURN QUERY
     SELECT frozen.name, s.xmax

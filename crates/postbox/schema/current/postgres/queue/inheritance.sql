@@ -97,14 +97,15 @@ BEGIN
   FROM accepted a;
 
   INSERT INTO {schema}.queue (
-    consumer, id, event_id, lane, aggregate_lane, state, is_raw, error, topic, event_type, aggregate_type, aggregate_id,
-    aggregate_seq, schema_version, content_type, headers, payload, digest, published_at)
+    consumer, id, event_id, lane, aggregate_lane, state, reason, error, is_raw, topic, event_type, aggregate_type,
+    aggregate_id, aggregate_seq, schema_version, content_type, headers, payload, digest, published_at)
   SELECT
     consumer, f.id, f.event_id,
     CASE WHEN is_ordered THEN f.lane ELSE f.event_id END,
     CASE WHEN NOT is_ordered THEN nullif(f.lane, f.event_id) END,
-    'aside', false, 'its type is new, so it is kept for a handler', f.topic, f.event_type, f.aggregate_type, f.aggregate_id,
-    f.aggregate_seq, f.schema_version, f.content_type, f.headers, f.payload, f.digest, coalesce(f.published_at, f.stored_at)
+    'aside', 'new_type', 'its type is new, so it is kept for a handler', false, f.topic, f.event_type, f.aggregate_type,
+    f.aggregate_id, f.aggregate_seq, f.schema_version, f.content_type, f.headers, f.payload, f.digest,
+    coalesce(f.published_at, f.stored_at)
   FROM {schema}.queue_future f
   WHERE f.event_id = ANY (fresh);
 

@@ -19,8 +19,7 @@ END $body$;
 
 -- Call this first in the handler's transaction. Its row lock keeps the lease for as long as that transaction is open.
 --
--- If the lease refuses the handler's own commit, only a commit after finish_lease() can succeed. This function then writes the
--- outcome at once, which saves a second update.
+-- Only a commit after finish_lease() can succeed. This function therefore writes the outcome at once, which saves a second update.
 CREATE FUNCTION {schema}.begin_lease(lease text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -28,18 +27,14 @@ SET enable_seqscan = off
 AS $body$
 DECLARE
   address tid;
-  refuses boolean;
   repeats boolean;
   time_ms integer;
   setting text;
 BEGIN
   UPDATE {schema}.queue_lease s
-  SET state = CASE WHEN s.refuses_commit THEN 'done' ELSE 'started' END,
-    ended_at = CASE WHEN s.refuses_commit THEN clock_timestamp() END,
-    started_by = pg_current_xact_id()
+  SET state = 'done', ended_at = clock_timestamp(), started_by = pg_current_xact_id()
   WHERE s.id = lease::uuid AND s.state = 'open'
-  RETURNING s.ctid, s.refuses_commit, s.is_repeat, date_part('epoch', s.retry_at - s.taken_at) * 1000
-  INTO address, refuses, repeats, time_ms;
+  RETURNING s.ctid, s.is_repeat, s.time_limit_ms INTO address, repeats, time_ms;
   IF NOT FOUND THEN
     RAISE EXCEPTION 'lease % has ended', lease
       USING ERRCODE = 'PB009', HINT = 'Roll back, and do not run the handler.';
@@ -77,11 +72,9 @@ BEGIN
   END IF;
 
   -- A holdable cursor runs its query at the commit, unless finish_lease() has closed it.
-  IF refuses THEN
-    setting := set_config('postbox.lease_done', lease, true);
-    EXECUTE
-      $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT {schema}.queue_refuse_commit()$guard$;
-  END IF;
+  setting := set_config('postbox.lease_done', lease, true);
+  EXECUTE $guard$DECLARE postbox_handler NO SCROLL CURSOR WITH HOLD FOR SELECT {schema}.queue_refuse_commit()$guard$;
+
   RETURN true;
 END $body$;
 
@@ -108,8 +101,8 @@ BEGIN
     || quote_literal(lease) || ')';
 END $body$;
 
--- Call this after the handler has returned, and then commit. Returns false if the handler has committed by itself, so
--- that its writes were not atomic. Raises an error if the handler's transaction was rolled back.
+-- Call this after the handler has returned, and then commit. Returns true, or raises an error if the handler's
+-- transaction has ended.
 CREATE FUNCTION {schema}.finish_lease(lease text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -119,23 +112,13 @@ DECLARE
   address   tid := nullif(current_setting('postbox.lease_row', true), '');
   guard     refcursor := 'postbox_handler';
   at_commit boolean := current_setting('postbox.finishes_at_commit', true) IS NOT DISTINCT FROM 'on';
-  is_intact boolean;
-  refuses   boolean;
   path      text;
 BEGIN
-  -- The setting lasts for one transaction, so it is missing if the handler has committed or rolled back.
+  -- The setting is missing if the handler has rolled back, and after RESET ALL.
   IF address IS NULL THEN
     SELECT s.ctid INTO address
     FROM {schema}.queue_lease s
-    WHERE s.id = lease::uuid AND s.state = 'started'
-    FOR UPDATE;
-
-    -- RESET ALL also removes the setting.
-    IF NOT FOUND AND pg_current_xact_id_if_assigned() IS NOT NULL THEN
-      SELECT s.ctid INTO address
-      FROM {schema}.queue_lease s
-      WHERE s.id = lease::uuid AND s.started_by = pg_current_xact_id();
-    END IF;
+    WHERE s.id = lease::uuid AND s.started_by = pg_current_xact_id_if_assigned();
   ELSIF current_setting('postbox.lease_done', true) = lease
     AND current_setting('search_path') = current_setting('postbox.search_path')
     AND clock_timestamp() < now() + interval '100 ms'
@@ -156,18 +139,17 @@ BEGIN
 
   UPDATE {schema}.queue_lease s
   SET state = 'done', ended_at = clock_timestamp()
-  WHERE s.ctid = address AND s.id = lease::uuid
-  RETURNING s.started_by = pg_current_xact_id(), s.refuses_commit INTO is_intact, refuses;
+  WHERE s.ctid = address AND s.id = lease::uuid;
   IF NOT FOUND THEN
     RAISE EXCEPTION 'the transaction ended before the handler returned'
       USING ERRCODE = 'PB014',
       HINT = 'A handler must not commit or roll back. To undo its writes, let it fail.';
   END IF;
 
-  IF refuses AND is_intact AND NOT at_commit THEN
+  IF NOT at_commit THEN
     CLOSE guard;
   END IF;
-  RETURN is_intact;
+  RETURN true;
 END $body$;
 
 -- Locks a lease that has no outcome yet, and returns its row's address, or null if there is no such lease. A
@@ -185,13 +167,13 @@ BEGIN
     BEGIN
       SELECT s.ctid INTO address
       FROM {schema}.queue_lease s
-      WHERE s.id = lease AND s.state = 'open' OR s.id = lease AND s.state = 'started'
+      WHERE s.id = lease AND s.state = 'open'
       FOR UPDATE;
       RETURN address;
     EXCEPTION WHEN lock_not_available THEN
       PERFORM {schema}.queue_terminate(s.xmax)
       FROM {schema}.queue_lease s
-      WHERE s.id = lease AND s.state = 'open' OR s.id = lease AND s.state = 'started';
+      WHERE s.id = lease AND s.state = 'open';
     END;
   END LOOP;
 
@@ -207,8 +189,6 @@ END $body$;
 --   dead       makes the event dead at once
 --   unhandled  the worker has no handler; it counts as `failed` unless the consumer lists its event types
 --   ended      the handler ended the transaction, so the events are dead
---
--- If the handler has committed by itself, every outcome becomes `ended`.
 CREATE PROCEDURE {schema}.end_lease(lease text, outcome text, reason text, seconds double precision)
 LANGUAGE plpgsql
 AS $body$
@@ -229,7 +209,7 @@ BEGIN
   address := {schema}.queue_seize(lease::uuid);
 
   UPDATE {schema}.queue_lease s
-  SET state = CASE WHEN s.state = 'started' THEN 'ended' ELSE outcome END,
+  SET state = outcome,
     error = left(coalesce(reason, 'the handler gave no reason'), 4000),
     ended_at = clock_timestamp(),
     retry_at = clock_timestamp() + seconds * interval '1 s'
@@ -255,6 +235,6 @@ BEGIN
   is_lost := FOUND OR NOT EXISTS (
     SELECT
     FROM {schema}.queue_lease s
-    WHERE s.id = lease::uuid AND s.state = 'open' OR s.id = lease::uuid AND s.state = 'started');
+    WHERE s.id = lease::uuid AND s.state = 'open');
   COMMIT;
 END $body$;

@@ -1,6 +1,7 @@
 -- A consumer's lists of types and topics: what its declarations add up to, and how an operator replaces the result.
 
--- Whether a declaration asks for all types. A configuration without a list does, unless a worker or SQL has one.
+-- Whether a declaration asks for all types. A configuration without a list does, unless a worker or SQL has one. Relays and
+-- commands read the answer from here too.
 CREATE FUNCTION {schema}.queue_wants_all(consumer text, counts_replaced boolean)
 RETURNS boolean
 LANGUAGE plpgsql STABLE
@@ -12,9 +13,12 @@ BEGIN
       OR bool_or(list IS NULL AND d.kind IN ('file', 'option'))
         AND NOT bool_or(list IS NOT NULL AND d.kind IN ('worker', 'sql'))
     FROM {schema}.queue_declaration d, jsonb_extract_path(d.options::jsonb, 'event_types') list
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (counts_replaced OR d.replaced_us IS NULL)
+    WHERE d.consumer = consumer AND (counts_replaced OR d.replaced_us IS NULL)
   ) IS TRUE;
 END $body$;
+
+-- Whoever may read the declarations needs this, even where default privileges withhold EXECUTE.
+GRANT EXECUTE ON FUNCTION {schema}.queue_wants_all(text, boolean) TO PUBLIC;
 
 -- Whether a consumer must never ignore this type. An empty list stands for all types, whose events wait for a handler
 -- instead of failing. An event without a type is wanted, because the receiver may have looked in the wrong field.
@@ -59,7 +63,7 @@ BEGIN
     bool_or(d.kind <> 'worker' AND d.options::jsonb -> 'event_types' IS NOT NULL)
   INTO has_more, is_configured
   FROM {schema}.queue_declaration d
-  WHERE d.consumer = consumer AND d.lapsed_us IS NULL;
+  WHERE d.consumer = consumer;
 
   IF has_more IS NOT TRUE OR worker IS NOT NULL AND NOT is_configured OR {schema}.queue_wants_all(consumer, false) THEN
     RETURN NULL;
@@ -68,7 +72,7 @@ BEGIN
   RETURN (
     SELECT jsonb_agg(DISTINCT name)
     FROM {schema}.queue_declaration d, jsonb_array_elements(nullif(d.options::jsonb -> 'event_types', 'null')) name
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (d.kind = 'worker' OR d.replaced_us IS NULL));
+    WHERE d.consumer = consumer AND (d.kind = 'worker' OR d.replaced_us IS NULL));
 END $body$;
 
 -- Replaces a consumer's types, its topics or both, whoever has declared them. `options` is a JSON object with
@@ -117,7 +121,7 @@ BEGIN
     INTO is_enough
     FROM {schema}.queue_declaration d
     LEFT JOIN jsonb_array_elements(d.options::jsonb -> list.key) name ON true
-    WHERE d.consumer = consumer AND d.lapsed_us IS NULL AND (list.key = 'event_types' OR d.replaced_us IS NULL);
+    WHERE d.consumer = consumer AND (list.key = 'event_types' OR d.replaced_us IS NULL);
 
     missing := CASE WHEN is_enough THEN missing - list.key ELSE missing END;
   END LOOP;
@@ -128,7 +132,7 @@ BEGIN
   WHERE d.consumer = consumer AND given -> 'topics' IS NOT NULL AND d.replaced_us IS NOT NULL AND EXISTS (
     SELECT
     FROM {schema}.queue_declaration other
-    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL AND other.lapsed_us IS NULL);
+    WHERE other.consumer = consumer AND other.kind = 'file' AND other.replaced_us IS NULL);
 
   INSERT INTO {schema}.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
   SELECT consumer, gen_random_uuid(), 'sql', missing, now_us, now_us, now_us
@@ -146,8 +150,8 @@ BEGIN
 
     -- The kept events of new types stay.
     UPDATE {schema}.queue e
-    SET state = 'discarded', error = 'its type was removed from the consumer', discarded_by = NULL
-    WHERE e.consumer = consumer AND e.state = 'aside' AND e.retry_at IS NOT NULL AND NOT types @> to_jsonb(e.event_type);
+    SET state = 'discarded', reason = 'type_removed', error = 'its type was removed from the consumer', discarded_by = NULL
+    WHERE e.consumer = consumer AND e.state = 'aside' AND e.reason = 'no_handler' AND NOT types @> to_jsonb(e.event_type);
     GET DIAGNOSTICS discarded = ROW_COUNT;
 
     DELETE FROM {schema}.queue_unhandled u

@@ -1,7 +1,7 @@
 -- Events of a type that is new. A handler for such a type is probably on its way, so nobody ignores them yet.
 --
 -- A type is new for one hour from its first event. A consumer that does not want the type keeps its events in the state
--- `aside`, without a retry_at, and they return as in unhandled.sql. For the consumers that do not exist yet, the stream
+-- `aside`, for the reason `new_type`, and they return as in unhandled.sql. For the consumers that do not exist yet, the stream
 -- `main` also stores them in queue_future; see inheritance.sql.
 
 CREATE FUNCTION {schema}.queue_is_new_type(event_type text)
@@ -64,7 +64,8 @@ BEGIN
       WHERE ctid = ANY (ARRAY(
         SELECT e.ctid
         FROM {schema}.queue e
-        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this AND e.retry_at IS NULL
+        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
+          AND e.reason IS DISTINCT FROM 'no_handler'
         ORDER BY e.event_type
         LIMIT events_max
         FOR UPDATE SKIP LOCKED))

@@ -1,7 +1,7 @@
 -- What operators use to inspect queued events, and to retry or discard them.
 
 -- The queue as operators see it. `state` is pending, waiting, retry, dead, early, discarded or applied. It is
--- `ignored` for an event that is only kept because its type is new.
+-- `ignored` for an event that is only kept because its type is new. `reason` is that of the table.
 --
 -- A view has no settings, and a join could read the lanes or the leases again for each event. This view collects both
 -- first, whatever the statistics say. The planner expects few rows from unnest(), and so builds a hash table for IN.
@@ -36,7 +36,7 @@ SELECT
     WHEN e.state IN ('dead', 'skipped') THEN 'dead'
     WHEN e.state IN ('early', 'discarded') THEN e.state
     WHEN e.state = 'reread' THEN 'pending'
-    WHEN e.state = 'aside' AND e.retry_at IS NULL THEN 'ignored'
+    WHEN e.state = 'aside' AND e.reason IS DISTINCT FROM 'no_handler' THEN 'ignored'
     WHEN done.applied_at IS NOT NULL THEN 'applied'
     WHEN e.retry_at IS NOT NULL THEN 'retry'
     WHEN (e.consumer, e.lane) IN (
@@ -45,7 +45,8 @@ SELECT
       WHERE l.due_at > (SELECT clock_timestamp())
     ) THEN 'waiting'
     ELSE 'pending'
-  END AS state
+  END AS state,
+  e.reason
 FROM {schema}.queue e
 -- An applied event stays in the table until queue_close() deletes it. Until then, only its lease shows the outcome.
 CROSS JOIN LATERAL (
@@ -77,26 +78,33 @@ BEGIN
   WHERE r.consumer = consumer
   FOR UPDATE;
 
-  SELECT l.due_at IS NULL INTO is_leased
+  SELECT l.state = 'leased' INTO is_leased
   FROM {schema}.queue_lane l
   WHERE l.consumer = consumer AND l.lane = lane
   FOR UPDATE;
 
-  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') AS is_in_lane INTO event
+  -- An event that has stepped aside keeps its place until a newer one overtakes it.
+  SELECT e.state, e.is_raw, e.aggregate_seq,
+    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome = 'unhandled' AS has_place
+  INTO event
   FROM {schema}.queue e
   WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  IF NOT FOUND OR event.is_in_lane AND is_leased THEN
+  IF NOT FOUND OR event.has_place AND is_leased THEN
     RETURN 0;
   ELSIF verb = 'discard' THEN
     UPDATE {schema}.queue e
     SET state = 'discarded'
     WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  ELSIF event.is_in_lane OR event.is_raw THEN
-    -- An event in its lane keeps its place. An undecodable message goes back to the receiver.
+  ELSIF event.has_place OR event.is_raw THEN
+    -- An undecodable message goes back to the receiver.
     UPDATE {schema}.queue e
-    SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, attempts = 0, retry_at = NULL
+    SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, reason = NULL, attempts = 0, retry_at = NULL
     WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
+
+    IF event.state = 'aside' THEN
+      PERFORM {schema}.queue_open_lanes(consumer, ARRAY[lane], ARRAY[id]);
+    END IF;
   ELSIF event.state = 'early' THEN
     -- A retry of an early event gives up the missing numbers before it.
     changed := {schema}.queue_promote(consumer, lane, event.aggregate_seq, last_id);
@@ -109,7 +117,7 @@ BEGIN
     PERFORM {schema}.queue_append(consumer, lane, id);
   END IF;
 
-  IF event.is_in_lane THEN
+  IF event.has_place THEN
     PERFORM {schema}.queue_advance(consumer, ARRAY[lane]);
   END IF;
 

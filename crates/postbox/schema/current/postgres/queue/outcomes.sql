@@ -53,8 +53,10 @@ BEGIN
 
   IF removed < cardinality(lanes) THEN
     UPDATE {schema}.queue_lane l
-    SET (head, due_at) = (
-      SELECT e.id, CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
+    SET missing_type = NULL, missing_version = NULL, (head, state, due_at) = (
+      SELECT e.id,
+        CASE WHEN e.state = 'dead' THEN 'blocked' ELSE 'scheduled' END,
+        CASE WHEN e.state = 'dead' THEN 'infinity' ELSE greatest(e.retry_at, now()) END
       FROM {schema}.queue e
       WHERE e.consumer = consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
       ORDER BY e.id
@@ -84,7 +86,7 @@ DECLARE
   policy    {schema}.queue_consumer;
   dead      text;                                -- the state that this consumer's dead events get
   is_batch  boolean := cardinality(lease.lanes) > 1 OR lease.firsts[1] < lease.lasts[1];
-  reason    text;
+  failure   text;
 BEGIN
   policy := {schema}.queue_policy(lease.consumer, lease.worker);
   dead := CASE WHEN policy.dead_blocks THEN 'dead' ELSE 'skipped' END;
@@ -139,16 +141,16 @@ BEGIN
   END IF;
 
   -- The event failed while it ran alone. It uses an attempt, and either backs off exponentially or becomes dead.
-  reason := coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed');
+  failure := coalesce(lease.error, 'the worker neither completed nor failed the event, and may have crashed');
 
   UPDATE {schema}.queue e
   SET attempts = e.attempts + 1,
-    error = reason,
+    error = failure,
     history = right(concat(e.history, chr(10), json_build_object(
       'at', (extract(epoch FROM now()) * 1000000)::bigint,
       'attempts', e.attempts + 1,
       'state', CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'retry' ELSE 'dead' END,
-      'error', left(split_part(reason, chr(10), 1), 300))), 8000),
+      'error', left(split_part(failure, chr(10), 1), 300))), 8000),
     retry_at = now() + least(policy.backoff_ms * 2 ^ least(e.attempts, 40), policy.backoff_max_ms) * interval '1 ms',
     state = CASE WHEN lease.state <> 'dead' AND e.attempts + 1 < policy.attempts_max THEN 'suspect' ELSE dead END,
     last_outcome = CASE WHEN lease.state = 'abandoned' THEN lease.state END
@@ -302,23 +304,21 @@ BEGIN
   WHERE c.consumer = consumer;
 
   -- A live worker's lease is not even locked, because end_lease() terminates a session that holds that lock.
-  -- A handler that has committed holds no lock, and giving it up makes its event dead. It therefore gets more time.
   FOR lease IN
     SELECT s.ctid, s.state, s.worker, s.is_overdue
     FROM {schema}.queue_lease s
     WHERE s.consumer = consumer
       AND CASE
-        WHEN s.state NOT IN ('open', 'started') THEN true
+        WHEN s.state <> 'open' THEN true
         WHEN s.worker = worker THEN held -> s.id::text IS NULL
         ELSE s.expires_at <= now() AND NOT EXISTS (
           SELECT
           FROM {schema}.queue_worker w
-          WHERE w.consumer = consumer AND w.id = s.worker
-            AND w.seen_at > now() - greatest(term * CASE s.state WHEN 'started' THEN 10 ELSE 1 END, interval '3 s'))
+          WHERE w.consumer = consumer AND w.id = s.worker AND w.seen_at > now() - greatest(term, interval '3 s'))
       END
     FOR UPDATE SKIP LOCKED
   LOOP
-    IF lease.state NOT IN ('open', 'started') THEN
+    IF lease.state <> 'open' THEN
       closing := closing || lease.ctid;
       CONTINUE;
     END IF;
@@ -333,7 +333,6 @@ BEGIN
 
     UPDATE {schema}.queue_lease s
     SET state = CASE
-      WHEN s.state = 'started' THEN 'ended'
       WHEN s.worker = worker THEN 'released'
       WHEN s.worker IS NULL THEN 'failed'
       ELSE 'abandoned'

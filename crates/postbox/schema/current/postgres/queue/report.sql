@@ -31,7 +31,6 @@ END $body$;
 --   with_transaction     running leases, which are lost if their transaction is gone
 --   without_transaction  running leases, which are lost if they have ended
 --   until_empty          true to ask for `is_drained`
---   strict               true to refuse a handler's own commit, whatever the consumer's policy is
 --
 -- `events` is a JSON array of the leased events. `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for
 -- which the worker's leases are safe without another call. The first call, and one about every five seconds, also has
@@ -92,8 +91,7 @@ BEGIN
       SET LOCAL synchronous_commit = off;
     END IF;
 
-    served := {schema}.queue_serve(
-      consumer, worker::uuid, name, concurrency, held, max, batch, given @> '{"strict": true}', skips_downtime);
+    served := {schema}.queue_serve(consumer, worker::uuid, name, concurrency, held, max, batch, true, skips_downtime);
     events := served.events;
     EXIT WHEN events IS NOT NULL;
 

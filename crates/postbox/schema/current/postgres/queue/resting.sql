@@ -1,8 +1,8 @@
 -- Lanes whose first event no running worker can handle. Such a lane rests, and costs nothing until that has changed.
 --
 -- A worker declares its types, but the versions that it lacks show only when it refuses an event. A version is written as
--- `VERSION TYPE`. A resting lane is due in the year 9000, at a time that stands for that version. So one step through the index
--- finds each version, and each heartbeat checks whether its lanes may still rest.
+-- `VERSION TYPE`. One step through the index of due lanes finds each version that a resting lane
+-- misses, and each heartbeat checks whether its lanes may still rest.
 
 -- Remembers that a worker has no handler for the only event of its lease, so that it gets no more events of that version.
 CREATE FUNCTION {schema}.queue_note_refusal(lease uuid)
@@ -67,7 +67,7 @@ AS $body$
 DECLARE
   takers record := {schema}.queue_find_takers(consumer, event_type, schema_version);
 BEGIN
-  IF event_type IS NULL OR takers.has_taker OR NOT {schema}.queue_wants(consumer, event_type) THEN
+  IF takers.has_taker OR NOT {schema}.queue_wants(consumer, event_type) THEN
     RETURN false;
   END IF;
 
@@ -82,28 +82,23 @@ END $body$;
 
 -- The versions whose lanes rest.
 CREATE FUNCTION {schema}.queue_resting(consumer text)
-RETURNS TABLE (rests_at timestamptz, event_type text, schema_version integer)
+RETURNS TABLE (event_type text, schema_version integer)
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
-DECLARE
-  this record;
 BEGIN
-  rests_at := '8999-01-01';
+  event_type := '';
+  schema_version := 0;
 
   LOOP
-    SELECT l.due_at, l.lane, l.head INTO this
+    SELECT l.missing_type, l.missing_version INTO event_type, schema_version
     FROM {schema}.queue_lane l
-    WHERE l.consumer = consumer AND l.due_at > rests_at AND l.due_at < 'infinity'
-    ORDER BY l.due_at
+    WHERE l.consumer = consumer AND l.due_at = 'infinity'
+      AND (l.missing_type, l.missing_version) > (event_type, schema_version)
+    ORDER BY l.missing_type, l.missing_version
     LIMIT 1;
     EXIT WHEN NOT FOUND;
 
-    SELECT e.event_type, e.schema_version INTO event_type, schema_version
-    FROM {schema}.queue e
-    WHERE e.consumer = consumer AND e.lane = this.lane AND e.id = this.head;
-
-    rests_at := this.due_at;
     RETURN NEXT;
   END LOOP;
 END $body$;
@@ -119,21 +114,22 @@ SET jit = off
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  rests_at timestamptz;
+  missing record;
 BEGIN
-  FOR rests_at IN
-    SELECT r.rests_at
+  FOR missing IN
+    SELECT r.event_type, r.schema_version
     FROM {schema}.queue_resting(consumer) r
     WHERE NOT {schema}.queue_may_rest(consumer, r.event_type, r.schema_version)
   LOOP
     -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
     UPDATE {schema}.queue_lane
-    SET due_at = now()
+    SET state = 'scheduled', due_at = now(), missing_type = NULL, missing_version = NULL
     WHERE ctid = ANY (ARRAY(
       SELECT l.ctid
       FROM {schema}.queue_lane l
-      WHERE l.consumer = consumer AND l.due_at BETWEEN rests_at AND rests_at
-      ORDER BY l.due_at
+      WHERE l.consumer = consumer AND l.due_at = 'infinity' AND l.missing_type = missing.event_type
+        AND l.missing_version BETWEEN missing.schema_version AND missing.schema_version
+      ORDER BY l.missing_version
       LIMIT 1000
       FOR UPDATE SKIP LOCKED));
   END LOOP;

@@ -19,8 +19,8 @@ CREATE TABLE {schema}.queue_consumer (
   lease_ms       bigint  NOT NULL CHECK (lease_ms >= 1),          -- the time allowed between take() and complete()
   dead_blocks    boolean NOT NULL,                                -- a dead event blocks its lane
   is_paused      boolean NOT NULL DEFAULT false,
-  refuses_commit boolean NOT NULL DEFAULT false,                  -- a handler's own COMMIT fails; see begin_lease()
-  event_types    text,                                            -- a JSON array, or null for all types
+  refuses_commit boolean NOT NULL DEFAULT false,                  -- unused; release 0.7.0 requires it
+  event_types    text,                                            -- a JSON array, or null for all types; see lists.sql
 
   -- The rules by which the receiver finds an event's fields. They decide ids and lanes, so a consumer keeps the rules
   -- with which it was registered.
@@ -95,7 +95,7 @@ CREATE TABLE {schema}.queue_declaration (
   first_us      bigint NOT NULL,                 -- when any process first declared these options
   live_until_us bigint NOT NULL,                 -- a relay extends this; a worker's heartbeats count too
   replaced_us   bigint,                          -- since when another file or SQL call is in its place
-  lapsed_us     bigint,                          -- when a relay of release 0.5.0 ended it
+  lapsed_us     bigint,                          -- always null; release 0.7.0 reads it
   PRIMARY KEY (consumer, declarer)
 ) WITH (fillfactor = 20);
 
@@ -156,9 +156,17 @@ CREATE TABLE {schema}.queue_topic (
 --
 --   skipped    is dead, but does not block
 --   early      waits for a lower aggregate_seq
---   discarded  was abandoned by an operator, or set aside because it may have been applied before
---   aside      has stepped aside or is kept, and returns when a worker has a handler for it; see unhandled.sql
+--   discarded  was given up, by an operator or for its `reason`
+--   aside      returns when a worker has a handler for it; see unhandled.sql
 --   reread     waits for the receiver to decode it again
+--
+-- `error` is text for people. Where postbox itself has taken an event out of its lane, `reason` names the cause:
+--
+--   no_handler       aside: the consumer wants its type, but no worker has had a handler for five minutes
+--   new_type         aside: its type is new, so it is kept for a handler; a relay of release 0.7.0 stores null instead
+--   type_removed     discarded: it was aside when an operator removed its type from the consumer
+--   possible_repeat  discarded: it came again, and is older than the inbox remembers
+--   reused_id        skipped: it came with the id of another event
 CREATE TABLE {schema}.queue (
   id             bigint      NOT NULL,           -- the order within the lane
   received_at    timestamptz NOT NULL DEFAULT now(),
@@ -167,7 +175,7 @@ CREATE TABLE {schema}.queue (
   attempts       integer     NOT NULL DEFAULT 0, -- failures while running alone
   schema_version integer     NOT NULL,
   aggregate_seq  bigint,
-  retry_at       timestamptz,
+  retry_at       timestamptz,                    -- no worker gets it before this time
   is_raw         boolean     NOT NULL,           -- an undecodable message, which a retry decodes again
   consumer       text COLLATE "C" NOT NULL,
   state          text COLLATE "C" NOT NULL,
@@ -188,6 +196,7 @@ CREATE TABLE {schema}.queue (
   is_backfill    boolean     NOT NULL DEFAULT false,
   is_repeat      boolean     NOT NULL DEFAULT false,  -- a rebuild delivers it again, so its handler publishes nothing
   aggregate_lane uuid,                           -- while it has a lane of its own, that of its aggregate; see order.sql
+  reason         text,
   PRIMARY KEY (consumer, lane, id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 
@@ -238,30 +247,33 @@ CREATE TABLE {schema}.queue_outage (
   PRIMARY KEY (consumer, event_type)
 ) WITH (fillfactor = 20);
 
--- One row for each lane that has events. Only short transactions lock these rows, in the order of `lane`. A handler's
--- transaction never does.
+-- One row for each lane that has events. Its state says what the lane's first event waits for:
+--
+--   scheduled  a worker, which takes it from `due_at` on
+--   leased     the end of its lease
+--   blocked    an operator, because it is dead
+--   resting    a worker with a handler for `missing_version` of `missing_type`; see resting.sql
+--
+-- Only short transactions lock these rows, in the order of `lane`. A handler's transaction never does.
 --
 -- An open snapshot keeps a busy lane's old versions, and a unique check would visit all those with the same key. The key
 -- therefore includes `head`. A lane still has only one row, because whoever adds one has locked the receiver's row.
 CREATE TABLE {schema}.queue_lane (
-  head     bigint NOT NULL,                      -- no event in the lane has a lower id
-  due_at   timestamptz DEFAULT now(),            -- null while leased, infinity while blocked; see resting.sql
-  lane     uuid   NOT NULL,
-  consumer text COLLATE "C" NOT NULL,
+  head            bigint NOT NULL,               -- no event in the lane has a lower id
+  due_at          timestamptz DEFAULT now(),     -- null while leased; infinity while no time would make it due
+  lane            uuid   NOT NULL,
+  consumer        text COLLATE "C" NOT NULL,
+  state           text COLLATE "C" NOT NULL DEFAULT 'scheduled',
+  missing_type    text COLLATE "C",
+  missing_version integer,
   CONSTRAINT queue_lane_head PRIMARY KEY (consumer, lane, head)
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);
 
-CREATE INDEX queue_lane_due ON {schema}.queue_lane (consumer, due_at)
+CREATE INDEX queue_lane_due ON {schema}.queue_lane (consumer, due_at, missing_type, missing_version)
 WHERE due_at IS NOT NULL;
 
 -- One row for each batch in progress. A batch has one run of events per lane: the ids firsts[i] to lasts[i] of
--- lanes[i]. A lease has no outcome yet in these states:
---
---   open       The events have been taken.
---   started    Unless the lease refuses a handler's commit, begin_lease() sets this, and finish_lease() replaces it in the
---              same transaction. If another transaction can see this state, the handler has committed by itself.
---
--- Every other state is an outcome, which queue_close() records before it deletes the row:
+-- lanes[i]. A lease begins as `open`. Every other state is an outcome, which queue_close() records before it deletes the row:
 --
 --   done       The events are applied.
 --   failed     The handler failed, or a lease from take() expired.
@@ -282,14 +294,15 @@ CREATE TABLE {schema}.queue_lease (
   is_overdue     boolean     NOT NULL DEFAULT false,   -- it has expired, and queue_sweep() gave it a grace period
   state          text        NOT NULL DEFAULT 'open',
   ended_at       timestamptz,
-  retry_at       timestamptz,                          -- while open: taken_at plus the time limit; see frozen.sql
+  retry_at       timestamptz,                          -- when deferred events are due again
   error          text,
   worker         uuid,                                 -- null for a lease from take()
   taken_at       timestamptz NOT NULL DEFAULT now(),
-  refuses_commit boolean     NOT NULL DEFAULT false,   -- the consumer's policy, or the worker is strict
-  is_trial       boolean     NOT NULL DEFAULT false,   -- its event was abandoned before; see queue_lease_due()
+  refuses_commit boolean     NOT NULL DEFAULT false,   -- unused; release 0.7.0 requires it
+  is_trial       boolean     NOT NULL DEFAULT false,   -- its event was abandoned before; see queue_walk_lanes()
   started_by     xid8,                                 -- the transaction that called begin_lease()
-  is_repeat      boolean     NOT NULL DEFAULT false    -- as in all of its events
+  is_repeat      boolean     NOT NULL DEFAULT false,   -- as in all of its events
+  time_limit_ms  bigint                                -- for its handler's transaction; see frozen.sql
 ) WITH (autovacuum_vacuum_scale_factor = 0, autovacuum_vacuum_threshold = 5000, vacuum_truncate = false);
 
 -- The table has no primary key, so its updates would otherwise fail in a database that publishes all tables.
@@ -300,6 +313,7 @@ ALTER TABLE {schema}.queue_lease REPLICA IDENTITY FULL;
 CREATE UNIQUE INDEX queue_lease_open ON {schema}.queue_lease (id)
 WHERE state = 'open';
 
+-- Always empty. Release 0.7.0 requires it.
 CREATE INDEX queue_lease_started ON {schema}.queue_lease (id)
 WHERE state = 'started';
 

@@ -31,29 +31,11 @@ SET plan_cache_mode = force_generic_plan
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  policy  record;
-  this    record;                                -- the current lane
-  event   {schema}.queue;
-  room    integer := max;                        -- how many more events fit into the batch
-  bytes   bigint := 0;
-  runs    integer := 0;                          -- the number of lanes in the batch
-  lanes   uuid[];
-  firsts  bigint[];
-  lasts   bigint[];
-  types   jsonb;                                 -- see queue_types_of()
-  late    text[];                                -- see queue_returning()
-  passed  bigint;                                -- the id of an event of another type
-  passes  integer := 500;                        -- how many more of those this call may pass over
-  taken   integer := 0;
-  repeats boolean;                               -- whether the batch's events are repeats
-
-  -- A FOR loop would read ahead, and lock lanes that it does not need.
-  due CURSOR FOR
-    SELECT l.lane, l.head
-    FROM {schema}.queue_lane l
-    WHERE l.consumer = consumer AND l.due_at <= now()
-    ORDER BY l.due_at
-    FOR NO KEY UPDATE SKIP LOCKED;
+  policy {schema}.queue_consumer;
+  room   integer := max;
+  types  jsonb;                                  -- see queue_types_of()
+  late   text[];                                 -- see queue_returning()
+  taken  integer := 0;
 BEGIN
   IF current_setting('transaction_isolation') <> 'read committed' OR pg_current_xact_id_if_assigned() IS NOT NULL THEN
     RAISE EXCEPTION 'take() needs a READ COMMITTED transaction of its own'
@@ -64,7 +46,7 @@ BEGIN
       USING ERRCODE = 'PB012';
   END IF;
 
-  SELECT c.lease_ms, c.is_paused, c.paused_until, c.event_types, c.is_new, c.may_replace, c.regroup_from, c.rate INTO policy
+  SELECT c.* INTO policy
   FROM {schema}.queue_consumer c
   WHERE c.consumer = consumer;
   IF NOT FOUND THEN
@@ -109,91 +91,17 @@ BEGIN
     room := least(room, ({schema}.queue_allowance(consumer, policy.rate)).events);
   END IF;
 
-  OPEN due;
-  WHILE room > 0 AND passes > 0 LOOP
-    FETCH due INTO this;
-    EXIT WHEN NOT FOUND;
-    passed := NULL;
-
-    IF late <> '{}' THEN
-      PERFORM {schema}.queue_return_lane(consumer, this.lane, late);
-      this.head := 0;
-    END IF;
-
-    FOR event IN
-      SELECT e.*
-      FROM {schema}.queue e
-      WHERE e.consumer = consumer AND e.lane = this.lane AND e.id >= this.head AND e.state IN ('new', 'suspect', 'dead')
-      ORDER BY e.id
-      LIMIT room
-    LOOP
-      EXIT WHEN event.state = 'dead';
-
-      IF NOT types @> to_jsonb(event.event_type) AND event.event_type <> '' THEN
-        passed := event.id;
-        EXIT;
-      END IF;
-
-      -- The batch ends before a suspect event, which must run alone, and before its payloads exceed 16 MiB. Repeats do not
-      -- share a transaction with first deliveries.
-      bytes := bytes + coalesce(octet_length(event.payload), 0);
-      IF runs > 0 AND (event.state = 'suspect' OR bytes > 16777216 OR event.is_repeat <> repeats) THEN
-        room := 0;
-        EXIT;
-      ELSIF this.lane IS DISTINCT FROM lanes[runs] THEN
-        runs := runs + 1;
-        lanes[runs] := this.lane;
-        firsts[runs] := event.id;
-        lease := coalesce(lease, gen_random_uuid());
-      END IF;
-      lasts[runs] := event.id;
-      repeats := event.is_repeat;
-
-      event_id := event.event_id;
-      event_type := event.event_type;
-      aggregate_type := event.aggregate_type;
-      aggregate_id := event.aggregate_id;
-      aggregate_seq := event.aggregate_seq;
-      schema_version := event.schema_version;
-      content_type := event.content_type;
-      headers := event.headers;
-      payload := event.payload;
-      topic := event.topic;
-      attempts := event.attempts;
-      received_at := event.received_at;
-      RETURN NEXT;
-
-      taken := taken + 1;
-      room := CASE WHEN event.state = 'suspect' THEN 0 ELSE room - 1 END;
-      EXIT WHEN room = 0;
-    END LOOP;
-
-    IF this.lane = lanes[runs] THEN
-      UPDATE {schema}.queue_lane l
-      SET due_at = NULL
-      WHERE l.consumer = consumer AND l.lane = this.lane;
-    ELSIF passed IS NOT NULL THEN
-      passes := passes - 1;
-
-      -- Only a new cursor sees the lane's next event.
-      IF {schema}.queue_pass_over(consumer, this.lane, passed, NULL) THEN
-        CLOSE due;
-        OPEN due;
-      END IF;
-    ELSIF room > 0 THEN
-      -- The lane's first event was dead when it arrived, so the lane is not marked as blocked yet.
-      PERFORM {schema}.queue_advance(consumer, ARRAY[this.lane]);
-    END IF;
-  END LOOP;
-  CLOSE due;
+  IF room > 0 THEN
+    RETURN QUERY
+    SELECT w.lease, (w.event).event_id, (w.event).event_type, (w.event).aggregate_type, (w.event).aggregate_id,
+      (w.event).aggregate_seq, (w.event).schema_version, (w.event).content_type, (w.event).headers, (w.event).payload,
+      (w.event).topic, (w.event).attempts, (w.event).received_at
+    FROM {schema}.queue_walk_lanes(policy, NULL, 1, '{}', 1, room, '-infinity', types, late) w;
+    GET DIAGNOSTICS taken = ROW_COUNT;
+  END IF;
 
   IF policy.rate IS NOT NULL THEN
     PERFORM {schema}.queue_spend(consumer, policy.rate, taken);
-  END IF;
-
-  IF runs > 0 THEN
-    INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, is_repeat, expires_at)
-    VALUES (lease, consumer, lanes, firsts, lasts, repeats, clock_timestamp() + policy.lease_ms * interval '1 ms');
   END IF;
 END $body$;
 

@@ -106,7 +106,6 @@ DECLARE
   may_wait    boolean;
   steps_aside boolean := false;
   rests       boolean;
-  version     text;
 BEGIN
   SELECT e.ctid, e.event_id, e.event_type, e.schema_version INTO event
   FROM {schema}.queue e
@@ -125,7 +124,8 @@ BEGIN
   IF NOT {schema}.queue_wants(consumer, event.event_type) THEN
     IF {schema}.queue_is_new_type(event.event_type) THEN
       UPDATE {schema}.queue e
-      SET state = 'aside', retry_at = NULL, last_outcome = NULL, error = 'its type is new, so it is kept for a handler'
+      SET state = 'aside', reason = 'new_type', retry_at = NULL, last_outcome = NULL,
+        error = 'its type is new, so it is kept for a handler'
       WHERE e.ctid = event.ctid;
 
       PERFORM {schema}.queue_advance(consumer, ARRAY[lane]);
@@ -158,10 +158,10 @@ BEGIN
       consumer, event.event_type, lane, id, report IS NOT NULL OR takers.gets_type, may_wait);
   END IF;
 
-  -- The view queue_event shows both states as `retry`, and the time tells them apart.
   UPDATE {schema}.queue e
   SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
-    retry_at = CASE WHEN steps_aside THEN '9999-06-01' ELSE now() END,
+    reason = CASE WHEN steps_aside THEN 'no_handler' END,
+    retry_at = now(),
     last_outcome = 'unhandled',
     error = CASE
       WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
@@ -176,7 +176,6 @@ BEGIN
     RETURN true;
   END IF;
 
-  version := event.schema_version || ' ' || event.event_type;
   rests := {schema}.queue_may_rest(consumer, event.event_type, event.schema_version) AND NOT EXISTS (
     SELECT
     FROM {schema}.queue_unhandled u
@@ -185,10 +184,10 @@ BEGIN
 
   UPDATE {schema}.queue_lane l
   SET head = id,
-    due_at = CASE
-      WHEN rests THEN timestamptz '9000-01-01 UTC' + (hashtextextended(version, 0) & 17592186044415) * interval '1 us'
-      ELSE now() + interval '5 s'
-    END
+    state = CASE WHEN rests THEN 'resting' ELSE 'scheduled' END,
+    due_at = CASE WHEN rests THEN 'infinity' ELSE now() + interval '5 s' END,
+    missing_type = CASE WHEN rests THEN event.event_type END,
+    missing_version = CASE WHEN rests THEN event.schema_version END
   WHERE l.consumer = consumer AND l.lane = lane;
   RETURN true;
 END $body$;
@@ -267,6 +266,7 @@ BEGIN
   WITH returned AS (
     UPDATE {schema}.queue e
     SET state = CASE e.last_outcome WHEN 'overtaken' THEN 'skipped' ELSE 'suspect' END,
+      reason = NULL,
       retry_at = NULL,
       last_outcome = nullif(e.last_outcome, 'unhandled'),
       error = CASE e.last_outcome
@@ -343,10 +343,9 @@ BEGIN
       LIMIT max + 1);
 
     FOREACH this IN ARRAY lanes[:max] LOOP
-      -- IS NOT NULL would let the planner choose the index of due lanes.
       PERFORM
       FROM {schema}.queue_lane l
-      WHERE l.consumer = consumer AND l.lane = this AND num_nulls(l.due_at) = 0
+      WHERE l.consumer = consumer AND l.lane = this AND l.state <> 'leased'
       FOR UPDATE SKIP LOCKED;
 
       IF FOUND OR NOT EXISTS (

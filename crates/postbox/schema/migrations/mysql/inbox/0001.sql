@@ -1,3 +1,4 @@
+-- checksum: 4c1534d277f25f2b
 -- The consumer's side on MySQL 8.0 and MariaDB 10.6 and later, for their command line client: each event has its effect once.
 -- A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does. Call them by SELECT:
 -- DO keeps their errors to itself. {schema} stands for the quoted name of a database of their own, beside the service's.
@@ -84,12 +85,6 @@ BEGIN
   RETURN TRUE;
 END;;
 
--- Lets go what is older than the retention, a piece at a time.
-CREATE PROCEDURE {schema}.inbox_expire() MODIFIES SQL DATA
-REPEAT
-  DELETE FROM {schema}.inbox WHERE accepted_at < utc_timestamp() - INTERVAL {schema}.inbox_retention() DAY LIMIT 1000;
-UNTIL row_count() < 1000 END REPEAT;;
-
 DELIMITER ;
 
 -- Events that had their effect. Ids of UUID version 7 grow with time, so old rows leave whole pages free. Names are compared byte by byte.
@@ -114,4 +109,4 @@ CREATE TABLE {schema}.inbox_position (
 ) ENGINE = InnoDB;
 
 -- For servers whose event_scheduler is ON, as MySQL's is; where it is not, CALL it once a day, outside a transaction.
-CREATE EVENT {schema}.inbox_expire ON SCHEDULE EVERY 1 HOUR DO CALL {schema}.inbox_expire();
+CREATE EVENT {schema}.inbox_expire ON SCHEDULE EVERY 1 HOUR STARTS now() + INTERVAL 1 HOUR DO CALL {schema}.inbox_expire();

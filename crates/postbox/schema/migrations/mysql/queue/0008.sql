@@ -1,9 +1,6 @@
 -- compatible-from: 1
--- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
--- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. A stream records an ignored event once. An event keeps its recent failures, and
--- who has discarded it. The routines in removed.sql become stubs.
+-- checksum: af67dabbde4371c4
+-- New types, new consumers, rates, and an event's recent failures.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -33,7 +30,6 @@ ALTER TABLE {schema}.queue
 
 SET lock_wait_timeout = @postbox_lock_wait;
 
--- One row for each type whose latest attempts have all failed; see outages.sql.
 CREATE TABLE {schema}.queue_outage (
   consumer   varbinary(255)  NOT NULL,
   event_type varbinary(1020) NOT NULL,  -- its first 255 characters
@@ -93,11 +89,8 @@ DELIMITER ;;
 -- install: queue_drop_type 53911e2e9105a614
 -- install: queue_drop_kept c8b4c4eb01453203
 -- install: queue_topic_pattern 1b5779ed0fe838dc
--- install: queue_inherit 30324ee32c9724a2
 -- install: queue_latest_option a82aca3f988fd723
 -- install: queue_may_replace 1b0ed1cf0cf2e68b
--- install: queue_wants_each 0194e107092b92ff
--- install: queue_covers 46da17101fc4c2b2
 -- install: queue_find_older ae6a6557be9357fd
 -- install: queue_admit fb8a3641d64c387a
 -- install: queue_mark_overtaken df534d4d05d75599
@@ -113,10 +106,6 @@ DELIMITER ;;
 -- install: queue_next_resting d13c63c05d1132d5
 -- install: queue_allowance 8df8d21c75fc726c
 -- install: queue_spend ac9d83d225e54371
--- install: queue_note_failure b7df4eb0f533f178
--- install: queue_park 67907f67a1160659
--- install: queue_probe ed8410e02ef84f00
--- install: queue_review_outages 1b1e88fe83f45068
 -- install: queue_wake 34f3e8599ba26579
 -- install: queue_postpone 94f20c13bfe70091
 -- install: queue_note_unhandled a060859cf7b453c8
@@ -138,9 +127,6 @@ DELIMITER ;;
 -- install: queue_check_option ddc04d4173c5fe60
 -- install: declare_consumer 2efed353cec3f995
 -- install: set_consumer c0ec99c7fe574e7b
--- install: dispatch 525d115d78fed4fe
--- install: queue_has_joined_late 7eaa75041bcbc745
--- install: queue_find_other_name 597e76b17f8c7451
 
 DELIMITER ;
 

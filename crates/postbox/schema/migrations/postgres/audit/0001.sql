@@ -1,3 +1,4 @@
+-- checksum: 69b29f2742cd6942
 -- The audit trail on PostgreSQL 14 and later: who did what, written in the transaction that did it, and changed by nobody.
 -- {schema} stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
 
@@ -62,9 +63,3 @@ DO $body$ DECLARE part text; BEGIN               -- what is asked of a statement
     EXECUTE format('CREATE TRIGGER audit_stays_whole BEFORE TRUNCATE ON %s FOR EACH STATEMENT EXECUTE FUNCTION %s.audit_stays()', part, $name${schema}$name$);
   END LOOP;
 END $body$;
-
--- Writes an entry in the caller's transaction.
-CREATE FUNCTION {schema}.audit(entity text, id text, action text, data json DEFAULT NULL) RETURNS void LANGUAGE sql
-BEGIN ATOMIC
-  INSERT INTO {schema}.audit (entity, entity_id, action, data) VALUES (entity, id, action, data);
-END;

@@ -1,3 +1,4 @@
+-- checksum: 3e16146cddfb7333
 -- The consumer's side on PostgreSQL 14 and later: each event has its effect once. It needs neither an outbox nor a relay in
 -- its database. A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does.
 -- {schema} stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.
@@ -7,49 +8,6 @@
 CREATE FUNCTION {schema}.inbox_retention() RETURNS interval LANGUAGE sql STABLE PARALLEL SAFE
 RETURN interval '30 days';
 
--- Lets go what is older than the retention, in a piece of a bin, both chosen at random, and returns the time. One row in a thousand calls it
--- (below), so that nobody must think of it: it keeps nobody waiting then. Called `alone`, in a transaction of its own, it empties a bin whose rows
--- are all old at once, if nobody uses it, which leaves no dead rows.
-CREATE FUNCTION {schema}.inbox_expire(alone boolean DEFAULT true) RETURNS timestamptz LANGUAGE plpgsql SECURITY DEFINER
-SET search_path = pg_catalog, pg_temp AS $body$
-DECLARE
-  bin   text := $name${schema}.inbox_$name$ || floor(random() * 8);
-  past  timestamptz := now() - {schema}.inbox_retention();
-  pages bigint := pg_relation_size(bin::regclass) / current_setting('block_size')::integer;
-  piece bigint := greatest(floor(random() * (256 + pages)) - 256, 0);
-  page  bigint := piece + floor(random() * least(256, pages - piece));
-  old   boolean;
-  young boolean;
-BEGIN
-  -- Whether there is anything to do a single page tells: mostly there is not.
-  EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3)', bin)
-    INTO old USING format('(%s,0)', page)::tid, format('(%s,0)', page + 1)::tid, past;
-  IF NOT old THEN
-    RETURN now();
-  END IF;
-  young := true;
-  IF alone AND current_setting('transaction_isolation') = 'read committed' THEN -- others may not see the newest row
-    EXECUTE format($look$SELECT EXISTS (SELECT FROM %1$s WHERE ctid >= '(%2$s,0)' AND accepted_at >= $1) OR EXISTS (SELECT FROM %1$s WHERE accepted_at >= $1)$look$,
-      bin, pages - 1) INTO young USING past;     -- where there is one, it is mostly on the last page
-  END IF;
-  IF young THEN
-    EXECUTE format('DELETE FROM %1$s WHERE ctid = ANY (ARRAY(
-      SELECT ctid FROM %1$s WHERE ctid >= $1 AND ctid < $2 AND accepted_at < $3 FOR UPDATE SKIP LOCKED))', bin)
-      USING format('(%s,0)', piece)::tid, format('(%s,0)', piece + 256)::tid, past;
-    RETURN now();
-  END IF;
-  BEGIN
-    EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', bin);
-    EXECUTE format('SELECT EXISTS (SELECT FROM %s WHERE accepted_at >= $1)', bin) INTO young USING past;
-    IF NOT young THEN
-      EXECUTE format('TRUNCATE %s', bin);
-    END IF;
-  EXCEPTION WHEN lock_not_available OR object_in_use THEN
-    NULL;                                        -- another time
-  END;
-  RETURN now();
-END $body$;
-
 -- Events that had their effect. The bin is told by the event's own id, of which the first 48 bits are the time of its birth
 -- (UUID version 7): these three of them change every 6.2 days. So an event has the same bin whenever it is delivered, and
 -- that bin's primary key meets every duplicate: there is no edge between two periods. An ORM may write the same by
@@ -57,7 +15,7 @@ END $body$;
 CREATE TABLE {schema}.inbox (
   event_id    uuid        NOT NULL,
   consumer    text        NOT NULL,
-  accepted_at timestamptz NOT NULL DEFAULT CASE WHEN random() < 0.001 THEN {schema}.inbox_expire(false) ELSE now() END
+  accepted_at timestamptz NOT NULL DEFAULT now()
 ) PARTITION BY LIST ((get_byte(uuid_send(event_id), 2) >> 5));
 DO $body$ BEGIN
   FOR bin IN 0..7 LOOP
@@ -103,51 +61,6 @@ EXCEPTION WHEN unique_violation THEN
   RETURN fresh;
 END $body$;
 
--- For effects that add up, and whose order counts. The aggregate's events have the numbers 1, 2, 3, .. (aggregate_seq):
---   apply      it is the next one: have its effect, in this transaction
---   duplicate  it had its effect
---   gap        one before it is missing, and nothing was changed: refuse it and have it delivered again, wait for the missing one, or
---              fetch the aggregate's state from its owner and say so with accept_newer()
--- Another event under the number of the last one is no duplicate: it fails with unique_violation.
-CREATE FUNCTION {schema}.accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
-RETURNS text LANGUAGE plpgsql AS $body$
-DECLARE
-  last record;
-BEGIN
-  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
-    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
-      HINT = 'The service that publishes gives each event its aggregate_seq, as from next_seq().';
-  ELSIF seq = 1 THEN
-    INSERT INTO {schema}.inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
-    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
-  ELSE
-    UPDATE {schema}.inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
-    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
-      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
-  END IF;
-  IF FOUND THEN
-    RETURN 'apply';
-  END IF;
-  SELECT p.seq, p.event_id INTO last FROM {schema}.inbox_position p WHERE p.consumer = accept_in_order.consumer
-    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
-  IF last.seq IS NULL OR last.seq < seq THEN
-    RETURN 'gap';
-  ELSIF last.seq = seq AND last.event_id <> event_id THEN
-    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
-      HINT = 'The service that publishes counts wrongly: its numbers must come from next_seq(), or from the version of its own row.';
-  END IF;
-  RETURN 'duplicate';
-END $body$;
-
--- For effects that replace the whole state: true if this version is newer than all that this consumer has applied of the aggregate.
--- An old one that comes late overwrites nothing. It also ends a gap: who fetched the state as of number 57 says so, and 58 is next.
-CREATE FUNCTION {schema}.accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean LANGUAGE plpgsql AS $body$
-BEGIN
-  INSERT INTO {schema}.inbox_position AS p (consumer, aggregate_type, aggregate_id, seq) VALUES (consumer, aggregate_type, aggregate_id, seq)
-  ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
-  RETURN FOUND;
-END $body$;
-
 -- Events whose effect failed for good: what a consumer gives up, with the reason, instead of losing it or standing still. Each stays until
 -- inbox_retry() has the consumer apply it, or inbox_discard() gives it up.
 CREATE TABLE {schema}.inbox_dead (
@@ -167,61 +80,4 @@ BEGIN
   INSERT INTO {schema}.inbox_dead AS d (consumer, event_id, delivery, payload, error, attempts)
   VALUES (consumer, event_id, delivery, payload, error, attempts)
   ON CONFLICT ON CONSTRAINT inbox_dead_pkey DO UPDATE SET error = excluded.error, attempts = excluded.attempts, at = now(), again = false;
-END $body$;
-
--- Has the consumer apply a dead event, or all of them; how many.
-CREATE FUNCTION {schema}.inbox_retry(consumer text, event_id uuid DEFAULT NULL) RETURNS bigint LANGUAGE plpgsql AS $body$
-DECLARE
-  count bigint;
-BEGIN
-  UPDATE {schema}.inbox_dead d SET again = true
-  WHERE d.consumer = inbox_retry.consumer AND (inbox_retry.event_id IS NULL OR d.event_id = inbox_retry.event_id);
-  GET DIAGNOSTICS count = ROW_COUNT;
-  RETURN count;
-END $body$;
-
--- Gives a dead event up: it counts as applied, also when it is delivered again, and the next number of its aggregate may come. False: there is
--- none.
-CREATE FUNCTION {schema}.inbox_discard(consumer text, event_id uuid) RETURNS boolean LANGUAGE plpgsql AS $body$
-DECLARE
-  dead record;
-BEGIN
-  DELETE FROM {schema}.inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.event_id = inbox_discard.event_id
-  RETURNING d.delivery->>'aggregate_type' AS type, d.delivery->>'aggregate_id' AS id,
-    CASE WHEN (d.delivery->>'in_order')::boolean THEN (d.delivery->>'aggregate_seq')::bigint END AS seq INTO dead;
-  IF NOT FOUND THEN
-    RETURN false;
-  ELSIF EXISTS (SELECT FROM {schema}.inbox_dead d WHERE d.consumer = inbox_discard.consumer AND d.delivery->>'aggregate_type' = dead.type
-    AND d.delivery->>'aggregate_id' = dead.id AND (d.delivery->>'aggregate_seq')::bigint < dead.seq AND NOT EXISTS ( -- it may have come again, and was applied
-      SELECT FROM {schema}.inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id
-        AND p.seq >= (d.delivery->>'aggregate_seq')::bigint)) THEN
-    RAISE EXCEPTION 'an event before number % of %/% is dead, too', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
-      HINT = 'Retry or discard dead events of an aggregate in the order of their numbers.';
-  END IF;
-  PERFORM {schema}.accept(consumer, event_id);
-  IF dead.seq = 1 THEN
-    INSERT INTO {schema}.inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, dead.type, dead.id, 1, event_id)
-    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
-  ELSIF dead.seq > 1 THEN
-    UPDATE {schema}.inbox_position p SET seq = dead.seq, event_id = inbox_discard.event_id, changed_at = now()
-    WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq = dead.seq - 1;
-    IF NOT FOUND AND NOT EXISTS (
-      SELECT FROM {schema}.inbox_position p WHERE p.consumer = inbox_discard.consumer AND p.aggregate_type = dead.type AND p.aggregate_id = dead.id AND p.seq >= dead.seq) THEN
-      RAISE EXCEPTION 'an event before number % of %/% has not come', dead.seq, dead.type, dead.id USING ERRCODE = 'PB005',
-        HINT = 'Have it replayed, or say with accept_newer() up to which number the state is known.';
-    END IF;
-  END IF;
-  RETURN true;
-END $body$;
-
--- For a consumer that is to have its effects again, as an index that is built anew from a replay: forgets what it accepted. For the tables'
--- owner. How many events.
-CREATE FUNCTION {schema}.inbox_forget(consumer text) RETURNS bigint LANGUAGE plpgsql AS $body$
-DECLARE
-  count bigint;
-BEGIN
-  DELETE FROM {schema}.inbox i WHERE i.consumer = inbox_forget.consumer;
-  GET DIAGNOSTICS count = ROW_COUNT;
-  DELETE FROM {schema}.inbox_position p WHERE p.consumer = inbox_forget.consumer;
-  RETURN count;
 END $body$;

@@ -1,4 +1,5 @@
 -- compatible-from: 1
+-- checksum: 0588030e2de8e0b6
 -- Lets consumers use event ids that are not UUIDs, and aggregate ids of any type. Reports an aggregate id that is too long
 -- for the table `inbox_position` as PB008.
 
@@ -28,16 +29,6 @@ $body$;
 -- call that fits a version 1 function therefore still reaches that function.
 CREATE DOMAIN {schema}.inbox_text AS text;
 
-CREATE FUNCTION {schema}.accept_in_order(consumer {schema}.inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint, event_id uuid)
-RETURNS text LANGUAGE sql AS $body$
-  SELECT {schema}.accept_in_order(consumer::text, aggregate_type, aggregate_id::text, seq, event_id)
-$body$;
-
-CREATE FUNCTION {schema}.accept_newer(consumer {schema}.inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint)
-RETURNS boolean LANGUAGE sql AS $body$
-  SELECT {schema}.accept_newer(consumer::text, aggregate_type, aggregate_id::text, seq)
-$body$;
-
 -- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
 -- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
 CREATE FUNCTION {schema}.check_position_key(consumer text, aggregate_type text, aggregate_id text) RETURNS void LANGUAGE plpgsql AS $body$
@@ -57,39 +48,6 @@ END $body$;
 -- caller's privileges and changes nothing.
 GRANT EXECUTE ON FUNCTION {schema}.check_position_key(text, text, text) TO PUBLIC;
 
-CREATE OR REPLACE FUNCTION {schema}.accept_in_order(consumer text, aggregate_type text, aggregate_id text, seq bigint, event_id uuid)
-RETURNS text LANGUAGE plpgsql AS $body$
-DECLARE
-  last record;
-BEGIN
-  IF seq IS NULL OR seq < 1 OR event_id IS NULL THEN
-    RAISE EXCEPTION 'event % of %/% has the number %: they count from 1', event_id, aggregate_type, aggregate_id, seq USING ERRCODE = 'PB005',
-      HINT = 'The producer must give each event an aggregate_seq, for example from next_seq().';
-  ELSIF seq = 1 THEN
-    IF octet_length(consumer || aggregate_type || aggregate_id) > 2600 THEN
-      PERFORM {schema}.check_position_key(consumer, aggregate_type, aggregate_id);
-    END IF;
-    INSERT INTO {schema}.inbox_position (consumer, aggregate_type, aggregate_id, seq, event_id) VALUES (consumer, aggregate_type, aggregate_id, seq, event_id)
-    ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = excluded.event_id, changed_at = now() WHERE inbox_position.seq < 1;
-  ELSE
-    UPDATE {schema}.inbox_position p SET seq = accept_in_order.seq, event_id = accept_in_order.event_id, changed_at = now()
-    WHERE p.consumer = accept_in_order.consumer AND p.aggregate_type = accept_in_order.aggregate_type
-      AND p.aggregate_id = accept_in_order.aggregate_id AND p.seq = accept_in_order.seq - 1;
-  END IF;
-  IF FOUND THEN
-    RETURN 'apply';
-  END IF;
-  SELECT p.seq, p.event_id INTO last FROM {schema}.inbox_position p WHERE p.consumer = accept_in_order.consumer
-    AND p.aggregate_type = accept_in_order.aggregate_type AND p.aggregate_id = accept_in_order.aggregate_id;
-  IF last.seq IS NULL OR last.seq < seq THEN
-    RETURN 'gap';
-  ELSIF last.seq = seq AND last.event_id <> event_id THEN
-    RAISE unique_violation USING MESSAGE = format('%s/%s has two events with the number %s: %s and %s', aggregate_type, aggregate_id, seq, last.event_id, event_id),
-      HINT = 'The producer must take its numbers from next_seq(), or from the version of its own row.';
-  END IF;
-  RETURN 'duplicate';
-END $body$;
-
 CREATE OR REPLACE FUNCTION {schema}.accept_newer(consumer text, aggregate_type text, aggregate_id text, seq bigint) RETURNS boolean
 LANGUAGE plpgsql AS $body$
 BEGIN
@@ -100,3 +58,8 @@ BEGIN
   ON CONFLICT ON CONSTRAINT inbox_position_pkey DO UPDATE SET seq = excluded.seq, event_id = NULL, changed_at = now() WHERE p.seq < excluded.seq;
   RETURN FOUND;
 END $body$;
+
+CREATE FUNCTION {schema}.accept_newer(consumer {schema}.inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint)
+RETURNS boolean LANGUAGE sql AS $body$
+  SELECT {schema}.accept_newer(consumer::text, aggregate_type, aggregate_id::text, seq)
+$body$;

@@ -1,4 +1,5 @@
 -- compatible-from: 1
+-- checksum: 46687723dce7b910
 -- The inbox records how far back it reaches, and can tell a duplicate from another event with the same id. No plan
 -- depends on the statistics of an empty table.
 
@@ -159,6 +160,9 @@ BEGIN
   RETURN now();
 END $body$;
 
+ALTER TABLE {schema}.inbox
+  ALTER COLUMN accepted_at SET DEFAULT CASE WHEN random() < 0.001 THEN {schema}.inbox_expire(false) ELSE now() END;
+
 CREATE OR REPLACE FUNCTION {schema}.inbox_forget(consumer text)
 RETURNS bigint
 LANGUAGE plpgsql
@@ -238,6 +242,11 @@ BEGIN
 
   RETURN 'duplicate';
 END $body$;
+
+CREATE OR REPLACE FUNCTION {schema}.accept_in_order(consumer {schema}.inbox_text, aggregate_type text, aggregate_id anycompatible, seq bigint, event_id uuid)
+RETURNS text LANGUAGE sql AS $body$
+  SELECT {schema}.accept_in_order(consumer::text, aggregate_type, aggregate_id::text, seq, event_id)
+$body$;
 
 CREATE OR REPLACE FUNCTION {schema}.inbox_retry(consumer text, event_id uuid DEFAULT NULL)
 RETURNS bigint

@@ -1,3 +1,4 @@
+-- checksum: 76a7cb6e21155e77
 -- The outbox as an insert-only log on PostgreSQL 14 and later. Writers insert rows and nobody ever updates one; relays
 -- read what became visible between two snapshots, and record how far they got in `cursor`.
 -- {schema} stands for the quoted name of the schema. Nothing here rests on search_path: bodies are parsed when they are
@@ -36,17 +37,6 @@ RETURN encode(set_bit(set_bit(overlay(
 -- with it: by replacing this function, without a lock.
 CREATE FUNCTION {schema}.payload_max() RETURNS integer LANGUAGE sql IMMUTABLE PARALLEL SAFE
 RETURN 1000000 - 16384;
-
--- True for an object of strings whose names can be header names anywhere (HTTP tokens) and are none that the relay writes
--- itself, and whose values hold no line break. publish() asks it. As a constraint it would add 10 to 20 us to each INSERT
--- of 30; a bad header that came by a plain INSERT parks its event at the relay, with the reason.
-CREATE FUNCTION {schema}.headers_valid(headers jsonb) RETURNS boolean LANGUAGE sql IMMUTABLE PARALLEL SAFE
-RETURN CASE
-  WHEN headers = '{}' THEN true
-  WHEN jsonb_typeof(headers) <> 'object' THEN false
-  ELSE NOT jsonb_path_exists(headers, '$.keyvalue() ? (!(@.key like_regex "^[-!#$%&''*+.^_`|~0-9A-Za-z]+$")
-    || @.key like_regex "^(event[-_]id|event[-_]type|aggregate[-_]type|content[-_]type|schema[-_]version|aggregate[-_]seq|replay|tombstone|ce[-_](specversion|id|source|type|subject|time|datacontenttype|schemaversion|sequence|replay))$" flag "i"
-    || @.value.type() != "string" || @.value like_regex "[\r\n]")') END;
 
 -- ---------------------------------------------------------------------------------------------------------------------
 -- The log
@@ -208,27 +198,6 @@ CREATE INDEX held_dead ON {schema}.held (stream) WHERE state = 'dead';          
 -- that was promoted, and then every INSERT would fail.
 CREATE SEQUENCE {schema}.wake;
 
--- Notifies the channel named as the schema when the wake lease has passed, at most once in 20 ms over all writers. Runs
--- as the owner, so that a writer needs no right for it. What could fail the writer's transaction is left out: NOTIFY
--- bars PREPARE TRANSACTION, so where that is possible at all (max_prepared_transactions) it notifies only with
--- `postbox.wake = on` (ALTER ROLE .. SET, or ALTER DATABASE .. SET); and a queue half full is no place for hints.
-CREATE FUNCTION {schema}.wake() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-DECLARE
-  at_ms bigint := date_part('epoch', clock_timestamp()) * 1000;
-BEGIN
-  -- The view pg_sequences reads it so, too. A SELECT from the sequence would double the trigger's cost (9 us against 4.5).
-  IF at_ms < coalesce(pg_sequence_last_value($name${schema}.wake$name$::regclass), 0) THEN
-    RETURN NULL;
-  END IF;
-  IF coalesce(nullif(current_setting('postbox.wake', true), '') = 'on', current_setting('max_prepared_transactions') = '0')
-    AND pg_notification_queue_usage() < 0.5
-  THEN
-    PERFORM setval($name${schema}.wake$name$, at_ms + 20), pg_notify(TG_TABLE_SCHEMA, '');
-  END IF;
-  RETURN NULL;
-END $body$;
-CREATE TRIGGER wake AFTER INSERT ON {schema}.outbox FOR EACH STATEMENT EXECUTE FUNCTION {schema}.wake();
-
 -- Who truncates the outbox gives up what is in it. With RESTART IDENTITY its numbers begin anew: neither the cursor nor a held row may
 -- take the next events for those. Retention truncates single bins, for which this does not run.
 CREATE FUNCTION {schema}.forget() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
@@ -262,60 +231,6 @@ CREATE TABLE {schema}.sequence (
   published      bigint NOT NULL DEFAULT 0,      -- with an event
   PRIMARY KEY (aggregate_type, aggregate_id)
 ) WITH (fillfactor = 70);
-
--- The next number of this aggregate: 1, 2, 3, .. without gaps if each is published, since one of a transaction that does not commit is given
--- again. A service whose own row has a version, raised in the same transaction, publishes that instead.
-CREATE FUNCTION {schema}.next_seq(aggregate_type text, aggregate_id text) RETURNS bigint LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-  INSERT INTO {schema}.sequence AS s (aggregate_type, aggregate_id, drawn) VALUES (next_seq.aggregate_type, next_seq.aggregate_id, 1)
-  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET drawn = greatest(s.drawn, s.published) + 1 RETURNING drawn
-$body$;
-
--- publish() asks it for each event with a number. A plain INSERT does not, since a trigger for it would cost every event: there the
--- relay tells of numbers that come twice.
-CREATE FUNCTION {schema}.use_seq(aggregate_type text, aggregate_id text, aggregate_seq bigint) RETURNS void
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-BEGIN
-  INSERT INTO {schema}.sequence AS s (aggregate_type, aggregate_id, published) VALUES (aggregate_type, aggregate_id, aggregate_seq)
-  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET published = excluded.published WHERE s.published < excluded.published;
-  IF NOT FOUND THEN
-    RAISE unique_violation USING MESSAGE = format('%s/%s has had an event with aggregate_seq %s or a greater one', aggregate_type, aggregate_id, aggregate_seq),
-      HINT = 'Another writer was first: begin the transaction again, and take the number from next_seq() or from the version of your own row, never from max() + 1.';
-  END IF;
-END $body$;
-
-CREATE FUNCTION {schema}.publish(
-  aggregate_type text, aggregate_id text, event_type text, payload json DEFAULT NULL, payload_binary bytea DEFAULT NULL,
-  headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL, schema_version integer DEFAULT 1,
-  content_type text DEFAULT NULL, destination text DEFAULT NULL, available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
-) RETURNS uuid LANGUAGE plpgsql AS $body$
-DECLARE
-  size integer := coalesce(octet_length(payload::text), octet_length(payload_binary), 0);
-BEGIN
-  IF coalesce(aggregate_type, '') = '' OR aggregate_id IS NULL OR coalesce(event_type, '') = '' OR destination = '' THEN
-    RAISE EXCEPTION 'an event needs an aggregate type, an aggregate id and an event type; a destination is given or left out, not empty' USING ERRCODE = 'PB004';
-  ELSIF payload IS NOT NULL AND payload_binary IS NOT NULL THEN
-    RAISE EXCEPTION 'an event has one payload: give payload or payload_binary, not both' USING ERRCODE = 'PB002';
-  ELSIF size > {schema}.payload_max() THEN
-    RAISE EXCEPTION 'the payload has % bytes, at most % are taken', size, {schema}.payload_max() USING ERRCODE = 'PB001',
-      HINT = 'Keep large content elsewhere and publish a reference to it, or replace the function payload_max() if your broker takes more.';
-  ELSIF NOT {schema}.headers_valid(coalesce(headers, '{}')) OR content_type ~ '[[:cntrl:]]' THEN
-    RAISE EXCEPTION 'headers must be a JSON object of strings, names of ASCII letters, digits and -_. and the like, values without line breaks; so must the content type'
-      USING ERRCODE = 'PB003', HINT = 'Postbox itself writes event_id, event_type, aggregate_type, content_type, schema_version, aggregate_seq, tombstone, replay and ce_*, with dashes too: choose other names.';
-  END IF;
-  IF ordered THEN -- 'post' in ASCII keeps these locks apart from the application's own; before the INSERT draws its id
-    PERFORM pg_advisory_xact_lock(1886352244, hashtext(aggregate_type || '/' || aggregate_id));
-  END IF;
-  IF aggregate_seq IS NOT NULL THEN
-    PERFORM {schema}.use_seq(aggregate_type, aggregate_id, aggregate_seq);
-  END IF;
-  event_id := coalesce(event_id, {schema}.uuid7());
-  INSERT INTO {schema}.outbox (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, schema_version, payload, payload_binary,
-    content_type, headers, destination, available_at)
-  VALUES (event_id, aggregate_type, aggregate_id, aggregate_seq, event_type, coalesce(schema_version, 1), payload, payload_binary,
-    coalesce(content_type, CASE WHEN payload_binary IS NULL THEN 'application/json' ELSE 'application/octet-stream' END),
-    coalesce(headers, '{}'), destination, available_at);
-  RETURN event_id;
-END $body$;
 
 -- ---------------------------------------------------------------------------------------------------------------------
 -- Looking: works while no relay runs

@@ -1,4 +1,5 @@
 -- compatible-from: 1
+-- checksum: b5e7b489cc01f19a
 -- Lets publish() and next_seq() take an aggregate id of any type, and publish() a jsonb payload. Reports an aggregate id
 -- that is too long for the table `sequence` as PB008. Accepts header values that are not strings.
 
@@ -6,31 +7,6 @@
 -- overload with the fewest parameters of this type wins. Every call that fits a version 1 function therefore still
 -- reaches that function, and a payload without a type stays json, which is stored byte for byte.
 CREATE DOMAIN {schema}.outbox_text AS text;
-
-CREATE FUNCTION {schema}.publish(
-  aggregate_type {schema}.outbox_text, aggregate_id anycompatible, event_type text, payload json DEFAULT NULL,
-  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
-  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
-  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
-) RETURNS uuid LANGUAGE sql AS $body$
-  SELECT {schema}.publish(aggregate_type::text, aggregate_id::text, event_type, payload, payload_binary, headers,
-    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
-$body$;
-
-CREATE FUNCTION {schema}.publish(
-  aggregate_type {schema}.outbox_text, aggregate_id anycompatible, event_type {schema}.outbox_text, payload jsonb,
-  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
-  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
-  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
-) RETURNS uuid LANGUAGE sql AS $body$
-  SELECT {schema}.publish(aggregate_type::text, aggregate_id::text, event_type::text, payload::json, payload_binary, headers,
-    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
-$body$;
-
-CREATE FUNCTION {schema}.next_seq(aggregate_type {schema}.outbox_text, aggregate_id anycompatible) RETURNS bigint
-LANGUAGE sql AS $body$
-  SELECT {schema}.next_seq(aggregate_type::text, aggregate_id::text)
-$body$;
 
 -- An index entry holds 2,704 bytes, so a key of 2,600 bytes always fits. A longer key fits if PostgreSQL can compress it,
 -- which only an attempt shows. The attempt costs a subtransaction, so callers make it only for longer keys.
@@ -44,19 +20,6 @@ EXCEPTION
   WHEN program_limit_exceeded THEN
     RAISE EXCEPTION 'the aggregate type and id have % bytes together, over the limit of 2600', octet_length(aggregate_type || aggregate_id)
       USING ERRCODE = 'PB008', HINT = 'Use a shorter aggregate id, such as a hash of this one.';
-END $body$;
-
-CREATE OR REPLACE FUNCTION {schema}.next_seq(aggregate_type text, aggregate_id text) RETURNS bigint
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $body$
-DECLARE
-  seq bigint;
-BEGIN
-  IF octet_length(aggregate_type || aggregate_id) > 2600 THEN
-    PERFORM {schema}.check_sequence_key(aggregate_type, aggregate_id);
-  END IF;
-  INSERT INTO {schema}.sequence AS s (aggregate_type, aggregate_id, drawn) VALUES (aggregate_type, aggregate_id, 1)
-  ON CONFLICT ON CONSTRAINT sequence_pkey DO UPDATE SET drawn = greatest(s.drawn, s.published) + 1 RETURNING drawn INTO seq;
-  RETURN seq;
 END $body$;
 
 CREATE OR REPLACE FUNCTION {schema}.use_seq(aggregate_type text, aggregate_id text, aggregate_seq bigint) RETURNS void

@@ -1,4 +1,4 @@
--- compatible-from: 4
+-- compatible-from: 9
 -- A handler that `postbox consumers rebuild` runs again stores no event, and draws no sequence number.
 
 -- Whether this transaction repeats a handler for `postbox consumers rebuild`. The queue sets that for the transaction.
@@ -181,3 +181,222 @@ BEGIN
 
   RETURN NULL;
 END $body$;
+
+-- Before version 8, the trigger had a condition or did not exist. This locks the outbox only then.
+DO $body$
+BEGIN
+  PERFORM {schema}.install_guard()
+  WHERE NOT EXISTS (
+    SELECT
+    FROM pg_catalog.pg_trigger t
+    WHERE t.tgrelid = $name${schema}.outbox$name$::regclass AND t.tgname = 'guard' AND t.tgqual IS NULL);
+END $body$;
+
+DROP FUNCTION IF EXISTS {schema}.wake() CASCADE;
+
+-- These overloads are unchanged. They must follow the functions that they call.
+CREATE OR REPLACE FUNCTION {schema}.publish(
+  aggregate_type {schema}.outbox_text, aggregate_id anycompatible, event_type text, payload json DEFAULT NULL,
+  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
+  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
+  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE sql AS $body$
+  SELECT {schema}.publish(aggregate_type::text, aggregate_id::text, event_type, payload, payload_binary, headers,
+    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
+$body$;
+
+CREATE OR REPLACE FUNCTION {schema}.publish(
+  aggregate_type {schema}.outbox_text, aggregate_id anycompatible, event_type {schema}.outbox_text, payload jsonb,
+  payload_binary bytea DEFAULT NULL, headers jsonb DEFAULT '{}', event_id uuid DEFAULT NULL, aggregate_seq bigint DEFAULT NULL,
+  schema_version integer DEFAULT 1, content_type text DEFAULT NULL, destination text DEFAULT NULL,
+  available_at timestamptz DEFAULT NULL, ordered boolean DEFAULT false
+) RETURNS uuid LANGUAGE sql AS $body$
+  SELECT {schema}.publish(aggregate_type::text, aggregate_id::text, event_type::text, payload::json, payload_binary, headers,
+    event_id, aggregate_seq, schema_version, content_type, destination, available_at, ordered)
+$body$;
+
+CREATE OR REPLACE FUNCTION {schema}.next_seq(aggregate_type {schema}.outbox_text, aggregate_id anycompatible) RETURNS bigint
+LANGUAGE sql AS $body$
+  SELECT {schema}.next_seq(aggregate_type::text, aggregate_id::text)
+$body$;
+
+-- The events that have failed, wait, or are delayed or discarded. The comment on the table `held` explains the states.
+CREATE VIEW {schema}.held_event AS
+SELECT
+  stream,
+  event_id,
+  aggregate_type,
+  aggregate_id,
+  event_type,
+  CASE WHEN replay = 0 THEN 'first' WHEN replay > 0 THEN 'replay' ELSE 'dead_letter' END AS delivery,
+  state,
+  attempts,
+  due_at,
+  error,
+
+  -- The stream's policy `dead` when the event died. Release 0.6.0 and earlier ones did not record it.
+  CASE
+    WHEN state = 'dead' AND failing = interval '800000 hours' THEN 'skip'
+    WHEN state = 'dead' AND failing = interval '800001 hours' THEN 'block'
+  END AS died_under,
+
+  -- Sending the event has crashed relays, so its dead letter has no content.
+  (state = 'dead' AND error LIKE 'the relay ended%') IS TRUE AS is_poison
+FROM {schema}.held
+WHERE state <> 'done';
+
+-- A role that may read the table may also read its view.
+DO $body$
+DECLARE
+  reader text;
+BEGIN
+  FOR reader IN
+    SELECT DISTINCT a.grantee::regrole::text
+    FROM pg_class c, aclexplode(c.relacl) a
+    WHERE c.oid = $name${schema}.held$name$::regclass AND a.privilege_type = 'SELECT' AND a.grantee <> 0
+  LOOP
+    EXECUTE format('GRANT SELECT ON %s TO %s', $name${schema}.held_event$name$, reader);
+  END LOOP;
+END $body$;
+
+-- A retention error gets a column of its own. Relays queue behind a waiting ALTER TABLE, so each try waits only briefly for
+-- the locks. Writers need neither lock.
+DO $body$
+DECLARE
+  usual_timeout text := current_setting('lock_timeout');
+BEGIN
+  PERFORM set_config('lock_timeout', '1500ms', true);
+
+  FOR attempt IN 1..4 LOOP
+    BEGIN
+      -- The view comes first, as in a query of it. This statement only locks it. LOCK TABLE would lock the outbox too.
+      ALTER VIEW {schema}.lag RESET (security_barrier);
+      LOCK TABLE {schema}.lease;
+      EXIT;
+    EXCEPTION WHEN lock_not_available OR deadlock_detected THEN
+      IF attempt = 4 THEN
+        RAISE;
+      END IF;
+      PERFORM pg_sleep(1);
+    END;
+  END LOOP;
+
+  PERFORM set_config('lock_timeout', usual_timeout, true);
+END $body$;
+
+ALTER TABLE {schema}.lease ADD COLUMN IF NOT EXISTS retention_error text;
+
+UPDATE {schema}.lease
+SET retention_error = ltrim(substr(error, length('retention:') + 1)), error = NULL
+WHERE error LIKE 'retention:%';
+
+CREATE OR REPLACE VIEW {schema}.lag AS
+SELECT
+  l.stream,
+  l.shard,
+  CASE WHEN l.until > clock_timestamp() THEN l.owner END AS owner,
+  greatest(a.oldest_pending, h.oldest_held) AS oldest_unpublished,   -- excludes dead events; see oldest_dead
+  CASE
+    WHEN p.all_seen THEN p.events
+    -- A backlog that is too large to count is estimated from the ids.
+    ELSE greatest(p.events, (
+      SELECT (o.id - CASE WHEN c.until IS NULL THEN coalesce(c.max_id, 0) ELSE c.last_id END) / l.shards
+      FROM {schema}.outbox o
+      ORDER BY o.id DESC
+      LIMIT 1))
+  END AS pending,
+  NOT p.all_seen AS pending_is_estimate,
+  h.retry,
+  h.waiting,
+  t.delayed,
+  h.dead,
+  t.replay,
+  h.oldest_held,
+  h.oldest_dead,
+  clock_timestamp() - c.at AS last_settled,
+  clock_timestamp() - b.at AS oldest_bin,       -- the time since the cursor passed the oldest retained event
+  -- The stream's error, or else that of the event that failed last.
+  coalesce(l.error, 'retention: ' || l.retention_error, e.error) AS last_error,
+  a.oldest_pending                              -- excludes failed events, and those that wait behind them
+FROM {schema}.lease l
+
+-- c: the shard's position.
+LEFT JOIN LATERAL (
+  SELECT *
+  FROM {schema}.cursor c
+  WHERE c.stream = l.stream AND c.shard = l.shard
+  ORDER BY c.seq DESC
+  LIMIT 1
+) c ON true
+
+-- p: the events after that position. Without a cursor, the snapshot is one in which nothing is visible.
+CROSS JOIN LATERAL {schema}.pending(
+  coalesce(c.since, '1:1:'), c.until, coalesce(c.last_id, 0), coalesce(c.generation, 0), l.shard, l.shards
+) p
+
+-- h: failed events, and those that wait behind them. The age of a replay counts from when it was queued.
+CROSS JOIN LATERAL (
+  SELECT
+    count(*) FILTER (WHERE state = 'retry') AS retry,
+    count(*) FILTER (WHERE state = 'waiting') AS waiting,
+    count(*) FILTER (WHERE state = 'dead') AS dead,
+    clock_timestamp() - min(since) FILTER (WHERE state IN ('retry', 'waiting')) AS oldest_held,
+    clock_timestamp() - min(since) FILTER (WHERE state = 'dead') AS oldest_dead
+  FROM (
+    SELECT
+      stream, id, shard, key, aggregate_type, aggregate_id, event_id, event_type, event_created_at, state, attempts,
+      failing, due_at, error, relay, sent_at, held_at, changed_at, replay, act,
+      CASE WHEN replay = 0 THEN event_created_at ELSE held_at END AS since
+    FROM {schema}.held
+  ) h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'waiting', 'dead')
+) h
+
+-- t: events that wait for their time. There may be a million, so this query needs only the index held_due.
+CROSS JOIN LATERAL (
+  SELECT
+    count(*) FILTER (WHERE state = 'delayed') AS delayed,
+    count(*) FILTER (WHERE state = 'replay') AS replay,
+    clock_timestamp() - min(due_at) FILTER (WHERE state = 'delayed' AND due_at < clock_timestamp()) AS oldest_due
+  FROM {schema}.held h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'delayed', 'replay')
+) t
+
+-- b: the checkpoint that passed the oldest retained event. A writer can set created_at, so that column is not used.
+LEFT JOIN LATERAL (
+  SELECT p.at
+  FROM (
+    SELECT CASE WHEN bin < 6 * c.generation THEN '0'::xid8 ELSE txid END AS txid
+    FROM {schema}.outbox
+    WHERE bin >= 0
+    ORDER BY id
+    LIMIT 1
+  ) o
+  CROSS JOIN LATERAL (
+    SELECT at
+    FROM {schema}.cursor p
+    WHERE p.stream = l.stream AND p.shard = l.shard AND p.generation = c.generation
+      AND p.xid > o.txid
+      AND pg_visible_in_snapshot(o.txid, p.since)
+    ORDER BY p.xid
+    LIMIT 1
+  ) p
+) b ON true
+
+-- e: the latest error of a held event.
+LEFT JOIN LATERAL (
+  SELECT error
+  FROM {schema}.held h
+  WHERE h.stream = l.stream AND h.shard = l.shard AND h.state IN ('retry', 'waiting', 'dead') AND error IS NOT NULL
+  ORDER BY changed_at DESC
+  LIMIT 1
+) e ON true
+
+-- a: how long the oldest pending or delayed event has been due.
+CROSS JOIN LATERAL (
+  SELECT greatest(
+    CASE
+      WHEN p.oldest IS NOT NULL THEN greatest(clock_timestamp() - least(p.oldest, clock_timestamp()), interval '0')
+    END,
+    t.oldest_due) AS oldest_pending
+) a;

@@ -1,61 +1,6 @@
 -- compatible-from: 7
--- Workers call declare_worker(), and their retry policies apply only to their own leases. A consumer has 300 attempts by
--- default. The events of a new type are kept for an hour, an event that returns late is dead, and a new consumer waits if
--- it may be an older one. A frozen worker loses its transactions, and lanes without a handler rest. A consumer can
--- have a rate, and a type waits in an outage. A busy lane's cost stays flat beside an open snapshot, and a stream records an
--- ignored event once. An event keeps its recent failures, and who has discarded it. The routines in removed.sql become stubs.
-
--- The view comes before its table, because its readers lock them in that order.
-CREATE OR REPLACE VIEW {schema}.queue_event AS
-WITH done_runs AS MATERIALIZED (
-  SELECT
-    array_agg(r.lane) AS lanes,
-    jsonb_object_agg(r.lane || s.consumer,
-      jsonb_build_object('first', r.first, 'last', r.last, 'ended_at', s.ended_at)) AS by_lane
-  FROM {schema}.queue_lease s, unnest(s.lanes, s.firsts, s.lasts) r (lane, first, last)
-  WHERE s.state = 'done')
-SELECT
-  e.consumer,
-  e.lane,
-  e.id,
-  e.event_id,
-  e.event_type,
-  e.aggregate_type,
-  e.aggregate_id,
-  e.aggregate_seq,
-  e.schema_version,
-  e.content_type,
-  e.headers,
-  e.payload,
-  e.topic,
-  e.received_at,
-  e.attempts,
-  e.retry_at,
-  e.error,
-  done.applied_at,
-  CASE
-    WHEN e.state IN ('dead', 'skipped') THEN 'dead'
-    WHEN e.state IN ('early', 'discarded') THEN e.state
-    WHEN e.state = 'reread' THEN 'pending'
-    WHEN e.state = 'aside' AND e.retry_at IS NULL THEN 'ignored'
-    WHEN done.applied_at IS NOT NULL THEN 'applied'
-    WHEN e.retry_at IS NOT NULL THEN 'retry'
-    WHEN (e.consumer, e.lane) IN (
-      SELECT unnest(array_agg(l.consumer)), unnest(array_agg(l.lane))
-      FROM {schema}.queue_lane l
-      WHERE l.due_at > (SELECT clock_timestamp())
-    ) THEN 'waiting'
-    ELSE 'pending'
-  END AS state
-FROM {schema}.queue e
--- An applied event stays in the table until queue_close() deletes it. Until then, only its lease shows the outcome.
-CROSS JOIN LATERAL (
-  SELECT CASE WHEN e.lane IN (SELECT unnest(d.lanes) FROM done_runs d) THEN (
-    SELECT (run ->> 'ended_at')::timestamptz
-    FROM jsonb_extract_path((SELECT d.by_lane FROM done_runs d), e.lane || e.consumer) run
-    WHERE e.id BETWEEN (run -> 'first')::bigint AND (run -> 'last')::bigint)
-  END
-) done (applied_at);
+-- checksum: 2f101f62f0c556d7
+-- New types, new consumers, rates, and an event's recent failures.
 
 ALTER TABLE {schema}.queue_consumer
   ADD COLUMN is_new         boolean NOT NULL DEFAULT false,
@@ -88,8 +33,6 @@ ALTER TABLE {schema}.queue
 CREATE INDEX queue_past ON {schema}.queue (consumer, event_id)
 WHERE last_outcome = 'past';
 
--- One row for each type whose latest attempts have all failed; see outages.sql. A transaction locks the consumer's row in
--- queue_counter before it changes these rows.
 CREATE TABLE {schema}.queue_outage (
   consumer   text COLLATE "C" NOT NULL,
   event_type text COLLATE "C" NOT NULL,          -- its first 255 characters
@@ -138,11 +81,6 @@ COMMENT ON TABLE {schema}.queue_future IS
   'postbox: the last hour''s events of new types, for consumers that do not exist yet.';
 
 -- install: subscribe a950a0af61835236
--- install: dispatch 255c94aa37482f50
--- install: queue_dispatch 1c2888f4579b070e
--- install: queue_enqueue 80e5d456d3add004
--- install: queue_had_applied 850116458a4c028b
--- install: queue_has_joined_late 28134c41b2c458c8
 -- install: queue_outbox_faults 086b9a11c032d46f
 -- install: queue_check_option 538eb7a1de3b57a0
 -- install: declare_consumer bcf5f0991ce7f8b3
@@ -151,10 +89,8 @@ COMMENT ON TABLE {schema}.queue_future IS
 -- install: queue_is_new_type 7d875ddefdef4814
 -- install: queue_note_kept d092d7286244c36b
 -- install: queue_drop_kept aebbf28324227cf4
--- install: queue_inherit 0435337c30c495d2
 -- install: queue_latest_option e8a64a36b3119bf1
 -- install: queue_may_replace 7822b38565f0950a
--- install: queue_covers 0c6f412902eefeda
 -- install: queue_find_older 0152417729216529
 -- install: queue_admit b1333e50400c3d93
 -- install: queue_open_lanes ed02fdd1c7962295
@@ -184,12 +120,6 @@ COMMENT ON TABLE {schema}.queue_future IS
 -- install: queue_interval_us 03ba372d88450fda
 -- install: queue_allowance 0a955ec36eba5f2a
 -- install: queue_spend fe14b62383639c39
--- install: queue_parked_at 554ab117c94c7246
--- install: queue_note_failure 5010990bca0ece80
--- install: queue_note_success 147170422a829c5b
--- install: queue_park 5af58ef1635ebe42
--- install: queue_probe 7e0ee785e5f07aeb
--- install: queue_review_outages b271988ff95bec36
 -- install: queue_wake 08fa8e074f9366b7
 -- install: queue_postpone 37baba1b8c518325
 -- install: begin_lease d4f4561e00774072
@@ -247,7 +177,7 @@ SET (attempts_max, backoff_ms, backoff_max_ms, dead_blocks) = (
 FROM reset r
 WHERE r.consumer = c.consumer;
 
--- The roles that use the queue get the new tables, and also the new functions on a server that withholds those.
+-- The roles that use the queue get the new tables.
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::{schema}.queue)::text;
@@ -262,22 +192,5 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('SELECT', 'INSERT', 'DELETE')
   LOOP
     EXECUTE format('GRANT %s ON %s TO %s', granted.privileges, tables, granted.role);
-  END LOOP;
-
-  FOR granted IN
-    SELECT added.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
-    FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proname IN (
-      'declare_worker', 'queue_wants', 'queue_is_new_type', 'queue_note_kept', 'queue_drop_kept', 'queue_inherit',
-      'queue_latest_option', 'queue_may_replace', 'queue_covers', 'queue_find_older', 'queue_admit', 'queue_mark_overtaken',
-      'queue_policy', 'queue_terminate', 'queue_frozen', 'queue_note_refusal', 'queue_find_takers', 'queue_may_rest',
-      'queue_resting', 'queue_wake', 'queue_postpone', 'queue_interval_us', 'queue_allowance', 'queue_spend',
-      'queue_parked_at', 'queue_note_failure', 'queue_note_success', 'queue_park', 'queue_probe', 'queue_review_outages',
-      'queue_open_lanes')
-    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace AND model.proname = 'dispatch_leases'
-    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
-    WHERE c.oid = queue AND added.proacl IS NOT NULL
-  LOOP
-    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;

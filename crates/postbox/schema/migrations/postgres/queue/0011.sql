@@ -1,7 +1,7 @@
--- compatible-from: 7
+-- compatible-from: 10
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
--- rebuilt. A run until empty waits for the stream.
+-- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name.
 
 -- Each worker's call reads this table first, so it waits here before it has locked another.
 ALTER TABLE {schema}.queue_consumer
@@ -23,13 +23,25 @@ ALTER TABLE {schema}.queue_future
 CREATE INDEX queue_future_lane ON {schema}.queue_future (event_type, lane, id);
 
 ALTER TABLE {schema}.queue_lease
-  ADD COLUMN is_repeat boolean NOT NULL DEFAULT false;
+  ADD COLUMN is_repeat     boolean NOT NULL DEFAULT false,
+  ADD COLUMN time_limit_ms bigint;
 
 ALTER TABLE {schema}.queue
   ADD COLUMN published_at   timestamptz,
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT false,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT false,
-  ADD COLUMN aggregate_lane uuid;
+  ADD COLUMN aggregate_lane uuid,
+  ADD COLUMN reason         text;
+
+ALTER TABLE {schema}.queue_lane
+  ADD COLUMN state           text COLLATE "C" NOT NULL DEFAULT 'scheduled',
+  ADD COLUMN missing_type    text COLLATE "C",
+  ADD COLUMN missing_version integer;
+
+DROP INDEX IF EXISTS {schema}.queue_lane_due;
+
+CREATE INDEX queue_lane_due ON {schema}.queue_lane (consumer, due_at, missing_type, missing_version)
+WHERE due_at IS NOT NULL;
 
 ALTER TABLE {schema}.queue_counter
   ADD COLUMN first_applied_at timestamptz,
@@ -43,6 +55,58 @@ ALTER TABLE {schema}.queue_unhandled
 COMMENT ON TABLE {schema}.queue_outage IS
   'postbox: always empty; only release 0.7.0 reads it.';
 
+CREATE OR REPLACE VIEW {schema}.queue_event AS
+WITH done_runs AS MATERIALIZED (
+  SELECT
+    array_agg(r.lane) AS lanes,
+    jsonb_object_agg(r.lane || s.consumer,
+      jsonb_build_object('first', r.first, 'last', r.last, 'ended_at', s.ended_at)) AS by_lane
+  FROM {schema}.queue_lease s, unnest(s.lanes, s.firsts, s.lasts) r (lane, first, last)
+  WHERE s.state = 'done')
+SELECT
+  e.consumer,
+  e.lane,
+  e.id,
+  e.event_id,
+  e.event_type,
+  e.aggregate_type,
+  e.aggregate_id,
+  e.aggregate_seq,
+  e.schema_version,
+  e.content_type,
+  e.headers,
+  e.payload,
+  e.topic,
+  e.received_at,
+  e.attempts,
+  e.retry_at,
+  e.error,
+  done.applied_at,
+  CASE
+    WHEN e.state IN ('dead', 'skipped') THEN 'dead'
+    WHEN e.state IN ('early', 'discarded') THEN e.state
+    WHEN e.state = 'reread' THEN 'pending'
+    WHEN e.state = 'aside' AND e.reason IS DISTINCT FROM 'no_handler' THEN 'ignored'
+    WHEN done.applied_at IS NOT NULL THEN 'applied'
+    WHEN e.retry_at IS NOT NULL THEN 'retry'
+    WHEN (e.consumer, e.lane) IN (
+      SELECT unnest(array_agg(l.consumer)), unnest(array_agg(l.lane))
+      FROM {schema}.queue_lane l
+      WHERE l.due_at > (SELECT clock_timestamp())
+    ) THEN 'waiting'
+    ELSE 'pending'
+  END AS state,
+  e.reason
+FROM {schema}.queue e
+-- An applied event stays in the table until queue_close() deletes it. Until then, only its lease shows the outcome.
+CROSS JOIN LATERAL (
+  SELECT CASE WHEN e.lane IN (SELECT unnest(d.lanes) FROM done_runs d) THEN (
+    SELECT (run ->> 'ended_at')::timestamptz
+    FROM jsonb_extract_path((SELECT d.by_lane FROM done_runs d), e.lane || e.consumer) run
+    WHERE e.id BETWEEN (run -> 'first')::bigint AND (run -> 'last')::bigint)
+  END
+) done (applied_at);
+
 DROP FUNCTION IF EXISTS {schema}.queue_parked_at;
 DROP FUNCTION IF EXISTS {schema}.queue_note_failure;
 DROP FUNCTION IF EXISTS {schema}.queue_note_success;
@@ -51,55 +115,115 @@ DROP FUNCTION IF EXISTS {schema}.queue_probe;
 DROP FUNCTION IF EXISTS {schema}.queue_review_outages;
 DROP FUNCTION IF EXISTS {schema}.queue_inherit;
 DROP FUNCTION IF EXISTS {schema}.queue_covers;
+DROP FUNCTION IF EXISTS {schema}.queue_dispatch;
+DROP FUNCTION IF EXISTS {schema}.queue_enqueue;
+DROP FUNCTION IF EXISTS {schema}.queue_had_applied;
+DROP FUNCTION IF EXISTS {schema}.queue_has_joined_late;
+DROP FUNCTION IF EXISTS {schema}.expect_consumers();
+DROP PROCEDURE IF EXISTS {schema}.dispatch(text, text, text, integer, text, integer, integer, text);
 
--- This function gets two more parameters, which have defaults.
+-- The first gets more parameters, which have defaults. The second returns other columns.
 DROP FUNCTION IF EXISTS {schema}.queue_store;
+DROP FUNCTION IF EXISTS {schema}.queue_resting;
 
+-- install: queue_walk_lanes 9707b2029aef3f42
 -- install: join_queue c74d2b17d13e5e9e
--- install: queue_inspect_stream b1bdabf1bb5c70a9
--- install: queue_await_events bd4b43c3c0b916b0
 -- install: queue_begin_inheritance b5b9f68744904cf0
--- install: queue_inherit_events 9b0cbc4ad8a0f805
+-- install: queue_inherit_events e330769e49dc105b
 -- install: queue_inherit_page a6386ccbcd0970dd
--- install: queue_count_shared 3d930592a1449fa1
--- install: queue_choose_order 7628cacbf9eae7c8
--- install: queue_regroup 0932463fecac4630
 -- install: queue_pause 51375f90e357f40a
 -- install: pause_consumer f53c9fdb9a345f9b
+-- install: queue_choose_order 7628cacbf9eae7c8
+-- install: queue_regroup bcc1ab70f58011e0
+-- install: queue_time_limit_ms 7df883103e3069c8
+-- install: queue_count_shared 3d930592a1449fa1
+-- install: queue_inspect_stream b1bdabf1bb5c70a9
+-- install: queue_await_events bd4b43c3c0b916b0
+-- install: queue_open_lanes 8a04f75b838d9e40
+-- install: queue_store 0322056ac497701c
+-- install: queue_append 36b57728ebe57799
+-- install: queue_advance 4f529fd91612bb98
+-- install: queue_record bc90f0a09f03696c
+-- install: queue_close 9be30fa6d73efc82
+-- install: queue_sweep ab8909a60a9cf465
+-- install: begin_lease 2805939487222d99
+-- install: finish_lease b3f5fd4957d86262
+-- install: queue_seize 0646cee1c099520f
+-- install: end_lease 37d707582ee03f74
+-- install: check_lease ad757ff11a850cfc
+-- install: take d8ee68ea371ee811
+-- install: complete 54b89b34014a8058
+-- install: queue_lease_heads edc13b9c678d473c
+-- install: queue_prepare_worker df182ede542b3152
+-- install: queue_lease_due 3f87c4d53adccea3
+-- install: queue_serve a0335b25c128c921
+-- install: is_drained b0e59449caa14eae
 -- install: subscribe 050593f9c3169b18
 -- install: queue_check_option 6935cdcdee42cfd2
--- install: declare_consumer d91f335c918ab150
--- install: queue_serve cffe01ca18ce52f8
--- install: is_drained d42017cb5cf9eb3d
--- install: queue_store 6d05b6ab48db02f4
+-- install: declare_consumer 59a4f73389147a08
+-- install: dispatch_leases 8dda94dfefad54c5
+-- install: queue_predict_death 0cd5a68f991afa2c
 -- install: fail_lease c402f5d1ab0d2643
--- install: begin_lease c63908ad093aa0b5
--- install: queue_lease_heads 7e5bb048e066673d
--- install: queue_prepare_worker df182ede542b3152
--- install: queue_lease_due 43d13164a9025f0f
--- install: set_consumer 7d112a267171e456
--- install: queue_mistakes 67c4cd3b8920a39d
+-- install: queue_resolve a3a454cbe5ae54e1
+-- install: queue_wants_all 211675b4ba1f2d0b
+-- install: queue_types_of 6332e6ce9dfe07ef
+-- install: set_consumer 040be4cc9f8c16e3
+-- install: queue_drop_kept 4236dbc7f7e4080d
+-- install: queue_pass_over 28fecf88a0dc75b4
+-- install: queue_mark_overtaken ff5df828f986be8e
+-- install: queue_return_lane dcf7a657312e28e1
+-- install: queue_return a2712ee3a4a67583
+-- install: queue_may_rest 073c9d7594d926aa
+-- install: queue_resting fcb507f466c5ccee
+-- install: queue_wake ba3e6edb506b1fda
+-- install: queue_frozen 8f63fa39f3d74021
 -- install: queue_may_replace e25b9f3ecc0d3436
 -- install: queue_find_older b105b27a75fb5e1d
 -- install: queue_admit de03e79b6d6ddbd7
--- install: queue_record bc90f0a09f03696c
--- install: queue_close 9be30fa6d73efc82
--- install: dispatch_leases 80c6784d9886528a
--- install: queue_wake 029ecf2b847a13c4
--- install: take 63f9467edb6de1a0
--- install: complete 54b89b34014a8058
--- install: queue_mark_overtaken ff5df828f986be8e
 -- install: queue_warnings cef66a3747f44dbc
+-- install: queue_mistakes 67c4cd3b8920a39d
 
--- Every worker needs this, even where default privileges withhold EXECUTE.
-GRANT EXECUTE ON FUNCTION {schema}.queue_inspect_stream(timestamptz) TO PUBLIC;
-
--- The lanes that were parked in an outage are due.
 DELETE FROM {schema}.queue_outage;
 
+-- The lanes had their states in `due_at`. Those that rested were due in the year 9000, and those in an outage in 8000.
 UPDATE {schema}.queue_lane l
-SET due_at = now()
-WHERE l.due_at BETWEEN '7999-01-01' AND '8999-01-01';
+SET state = 'resting', due_at = 'infinity', missing_type = e.event_type, missing_version = e.schema_version
+FROM {schema}.queue e
+WHERE l.due_at BETWEEN '8999-01-01' AND '9999-01-01' AND e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head;
+
+UPDATE {schema}.queue_lane l
+SET state = CASE WHEN l.due_at IS NULL THEN 'leased' WHEN l.due_at = 'infinity' THEN 'blocked' ELSE 'scheduled' END,
+  due_at = CASE WHEN isfinite(l.due_at) THEN now() ELSE l.due_at END
+WHERE l.state = 'scheduled' AND (l.due_at IS NULL OR l.due_at > '7999-01-01');
+
+-- The events had their reasons in `retry_at` and in `error`.
+UPDATE {schema}.queue e
+SET reason = CASE WHEN e.retry_at IS NULL THEN 'new_type' ELSE 'no_handler' END,
+  retry_at = CASE WHEN e.retry_at IS NOT NULL THEN now() END
+WHERE e.state = 'aside';
+
+UPDATE {schema}.queue e
+SET reason = known.reason
+FROM (VALUES
+  ('type_removed', 'its type was removed from the consumer'),
+  ('possible_repeat', 'the event came again, and may have been applied%'),
+  ('reused_id', 'its id % belongs to an earlier event of another type or aggregate%')) known (reason, error)
+WHERE e.state IN ('dead', 'skipped', 'early', 'discarded') AND e.error LIKE known.error;
+
+-- The handler of such a lease has committed by itself, which is now always refused.
+UPDATE {schema}.queue_lease s
+SET state = 'ended', ended_at = now()
+WHERE s.state = 'started';
+
+-- A declaration that release 0.5.0 has let lapse asks for nothing. A configuration keeps its other options.
+DELETE FROM {schema}.queue_declaration d
+WHERE d.lapsed_us IS NOT NULL AND d.kind IN ('worker', 'sql');
+
+UPDATE {schema}.queue_declaration d
+SET options = d.options::jsonb - 'routes' || '{"event_types": [], "topics": []}',
+  replaced_us = coalesce(d.replaced_us, d.lapsed_us),
+  lapsed_us = NULL
+WHERE d.lapsed_us IS NOT NULL;
 
 -- With this time, the consumers that exist are older than the first applied event, and so none of them has to answer.
 INSERT INTO {schema}.queue_counter AS n (consumer, first_applied_at)
@@ -113,25 +237,23 @@ SET first_applied_at = excluded.first_applied_at;
 UPDATE {schema}.queue_type
 SET consumers = (SELECT chr(10) || string_agg(c.consumer || chr(10), '') FROM {schema}.queue_consumer c);
 
--- The roles that use the queue also get the new functions on a server that withholds those. The last five are new if
--- version 10 is installed in the same run, because it leaves them to this version.
+-- On a server that withholds new functions, the roles that use the queue get those that its relays and workers call. These run
+-- with the caller's own privileges on the tables.
 DO $body$
 DECLARE
   queue   regclass := pg_typeof(NULL::{schema}.queue)::text;
   granted record;
 BEGIN
   FOR granted IN
-    SELECT added.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    SELECT DISTINCT p.oid::regprocedure AS routine, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
     FROM pg_catalog.pg_class c
-    JOIN pg_catalog.pg_proc added ON added.pronamespace = c.relnamespace AND added.proname IN (
-      'join_queue', 'pause_consumer', 'queue_pause', 'queue_store', 'queue_count_shared', 'queue_begin_inheritance',
-      'queue_inherit_events', 'queue_inherit_page', 'queue_choose_order', 'queue_regroup', 'queue_await_events',
-      'queue_may_replace', 'queue_find_older', 'queue_admit', 'queue_wake', 'queue_mark_overtaken')
-    JOIN pg_catalog.pg_proc model ON model.pronamespace = c.relnamespace
-      AND model.proname IN ('dispatch_leases', 'take', 'declare_consumer', 'queue_accept')
-    CROSS JOIN aclexplode(coalesce(model.proacl, acldefault('f', model.proowner))) a
-    WHERE c.oid = queue AND added.proacl IS NOT NULL
+    JOIN pg_catalog.pg_proc p ON p.pronamespace = c.relnamespace
+    CROSS JOIN aclexplode(coalesce(c.relacl, acldefault('r', c.relowner))) a
+    WHERE c.oid = queue AND a.privilege_type IN ('INSERT', 'DELETE') AND p.proacl IS NOT NULL AND NOT p.prosecdef
+      AND (p.proname LIKE 'queue\_%' OR p.proname IN (
+        'dispatch_leases', 'begin_lease', 'finish_lease', 'end_lease', 'fail_lease', 'check_lease', 'leave_queue', 'is_drained',
+        'join_queue', 'declare_worker', 'declare_consumer', 'set_consumer', 'pause_consumer'))
   LOOP
-    EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO %s', granted.routine, granted.role);
+    EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;

@@ -67,12 +67,6 @@ public final class PostboxAutoConfiguration {
         return JoinedSettings.advisor(new TransactionalMethods(beans));
     }
 
-    @Bean
-    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
-    static UnknownProperties postboxUnknownProperties(Environment environment) {
-        return new UnknownProperties(environment);
-    }
-
     /** A child context needs none, because its events also reach the parent. */
     @Bean
     @ConditionalOnMissingBean
