@@ -8,7 +8,7 @@ pytestmark = [pytest.mark.worker, pytest.mark.scripts]
 
 
 def stored_reason(queue: Queue) -> str | None:
-    [reason] = queue.db.column("SELECT pause_reason FROM postbox.queue_consumer")
+    [reason] = queue.db.column("SELECT handler_pause_reason FROM postbox.queue_consumer")
     return reason
 
 

@@ -1673,6 +1673,38 @@ SELECT count(*) > 0 INTO is_new
 FROM `postbox`.queue_type t
 WHERE t.event_type = type AND t.first_at > utc_timestamp(6) - INTERVAL 1 HOUR;;
 
+CREATE PROCEDURE `postbox`.queue_drop_type(who varbinary(255), type varbinary(1020))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE events_max int DEFAULT 2000;
+  DECLARE dropped int;
+  DECLARE has_more boolean;
+
+  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
+  SELECT who, e.event_id, type, utc_timestamp(6)
+  FROM `postbox`.queue e FORCE INDEX (queue_state)
+  WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NULL AND CAST(e.event_type AS binary) = type
+  ORDER BY e.lane, e.aggregate_seq, e.id
+  LIMIT events_max;
+
+  DELETE FROM `postbox`.queue
+  WHERE consumer = who AND state = 'aside' AND retry_at IS NULL AND CAST(event_type AS binary) = type
+  ORDER BY lane, aggregate_seq, id
+  LIMIT events_max;
+  SET dropped = row_count();
+
+  CALL `postbox`.queue_count(who, 0, dropped);
+
+  SELECT EXISTS (
+    SELECT 1
+    FROM `postbox`.queue e FORCE INDEX (queue_state)
+    WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = type)
+  INTO has_more;
+
+  DELETE FROM `postbox`.queue_unhandled
+  WHERE consumer = who AND event_type = type AND NOT has_more;
+END;;
+
 CREATE PROCEDURE `postbox`.queue_drop_kept(who varbinary(255))
 MODIFIES SQL DATA
 BEGIN
@@ -2224,11 +2256,11 @@ SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
 
 ALTER TABLE `postbox`.queue_consumer
-  ADD COLUMN paused_until datetime(6),
-  ADD COLUMN pause_reason text CHARACTER SET utf8mb4,
-  ADD COLUMN is_ordered   boolean NOT NULL DEFAULT TRUE,
-  ADD COLUMN regroup_from binary(16),
-  ADD COLUMN split_into   mediumtext CHARACTER SET utf8mb4;
+  ADD COLUMN handler_paused_until datetime(6),
+  ADD COLUMN handler_pause_reason text CHARACTER SET utf8mb4,
+  ADD COLUMN is_ordered           boolean NOT NULL DEFAULT TRUE,
+  ADD COLUMN regroup_from         binary(16),
+  ADD COLUMN split_into           mediumtext CHARACTER SET utf8mb4;
 
 ALTER TABLE `postbox`.queue_worker
   ADD COLUMN delivered_at datetime(6);
@@ -2554,8 +2586,9 @@ BEGIN
   WHERE s.id = lease_id AND s.state = 'open' AND s.outcome IS NULL;
 
   UPDATE `postbox`.queue_consumer
-  SET paused_until = ends_at, pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
-  WHERE consumer = who AND (paused_until < ends_at) IS NOT FALSE;
+  SET handler_paused_until = ends_at,
+    handler_pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
+  WHERE consumer = who AND (handler_paused_until < ends_at) IS NOT FALSE;
 END;;
 
 CREATE FUNCTION `postbox`.pause_consumer(
@@ -2826,7 +2859,7 @@ awaiting: BEGIN
 
   -- A worker of release 0.7.0 would take an obstacle for success. An old name stores no declaration.
   SELECT json_contains_path(d.options, 'one', '$.order') OR c.renamed_to IS NOT NULL,
-    c.is_paused OR c.paused_until > utc_timestamp(6), c.is_subscribed,
+    c.is_paused OR c.handler_paused_until > utc_timestamp(6), c.is_subscribed,
     w.started_at, w.delivered_at, timestampdiff(SECOND, w.started_at, utc_timestamp(6))
   INTO is_asked, paused, subscribed, started, delivered, age_s
   FROM `postbox`.queue_consumer c
@@ -3030,7 +3063,7 @@ BEGIN
 
   CALL `postbox`.queue_policy(lease_id, tries, backoff, backoff_max, blocks);
 
-  SELECT IF(blocks, 'dead', 'skipped'), c.event_types, c.paused_until INTO dead, listed, pause_end
+  SELECT IF(blocks, 'dead', 'skipped'), c.event_types, c.handler_paused_until INTO dead, listed, pause_end
   FROM `postbox`.queue_consumer c
   WHERE c.consumer = name;
 
@@ -3261,7 +3294,7 @@ BEGIN
   SET late = '[]';
 
   SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL,
-    c.is_paused OR c.paused_until > utc_timestamp(6),
+    c.is_paused OR c.handler_paused_until > utc_timestamp(6),
     w.revision, w.event_types, w.started_at,
     EXISTS (SELECT 1 FROM `postbox`.queue_unhandled u WHERE u.consumer = who)
   INTO has_list, present, waits, paused, known, types, started, has_unhandled
@@ -3422,7 +3455,7 @@ BEGIN
   CALL `postbox`.queue_begin();
 
   SELECT c.is_paused
-    OR (c.paused_until > utc_timestamp(6)) IS TRUE
+    OR (c.handler_paused_until > utc_timestamp(6)) IS TRUE
     OR c.regroup_from IS NULL
     -- No lane is due. The margin covers an event that a conflict has deferred.
     AND NOT EXISTS (
@@ -3651,8 +3684,8 @@ BEGIN
     CALL `postbox`.queue_lock(who);
     CALL `postbox`.queue_finish(caller, json_extract(report, '$.done'));
 
-    SELECT c.lease_ms, c.is_paused OR (c.paused_until > utc_timestamp(6)) IS TRUE,
-      IF(c.paused_until > utc_timestamp(6), c.pause_reason, NULL),
+    SELECT c.lease_ms, c.is_paused OR (c.handler_paused_until > utc_timestamp(6)) IS TRUE,
+      IF(c.handler_paused_until > utc_timestamp(6), c.handler_pause_reason, NULL),
       c.may_replace IS NOT NULL,
       w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
       w.id IS NULL OR w.revision <> c.revision,
@@ -3848,7 +3881,7 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE event_state varbinary(9);
   DECLARE seq bigint;
-  DECLARE raw, has_place, leased boolean DEFAULT FALSE;
+  DECLARE raw, in_lane, leased boolean DEFAULT FALSE;
   DECLARE changed int DEFAULT 1;
   DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
 
@@ -3862,14 +3895,11 @@ BEGIN
   FROM `postbox`.queue_lane l
   WHERE l.consumer = name AND l.lane = this;
 
-  -- An event that has stepped aside keeps its place until a newer one overtakes it.
-  SELECT e.state, e.is_raw, e.aggregate_seq,
-    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome <=> 'unhandled'
-  INTO event_state, raw, seq, has_place
+  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') INTO event_state, raw, seq, in_lane
   FROM `postbox`.queue e
   WHERE e.consumer = name AND e.lane = this AND e.id = event;
 
-  IF event_state IS NULL OR has_place AND leased THEN
+  IF event_state IS NULL OR in_lane AND leased THEN
     -- The event is gone, or a handler may be applying it.
     SET changed = 0;
 
@@ -3878,17 +3908,11 @@ BEGIN
     SET state = 'discarded'
     WHERE consumer = name AND lane = this AND id = event;
 
-  ELSEIF has_place OR raw THEN
-    -- An undecodable message goes back to the receiver.
+  ELSEIF in_lane OR raw THEN
+    -- An event in its lane keeps its position. An undecodable message goes back to the receiver.
     UPDATE `postbox`.queue
     SET state = IF(is_raw, 'reread', 'suspect'), reason = NULL, attempts = 0, retry_at = NULL
     WHERE consumer = name AND lane = this AND id = event;
-
-    IF event_state = 'aside' THEN
-      INSERT INTO `postbox`.queue_lane (consumer, lane, head)
-      VALUES (name, this, event)
-      ON DUPLICATE KEY UPDATE head = least(head, event);
-    END IF;
 
   ELSEIF event_state = 'early' THEN
     -- The missing sequence numbers before the event are given up.
@@ -3903,7 +3927,7 @@ BEGIN
     CALL `postbox`.queue_append(name, this, event, 'suspect');
   END IF;
 
-  IF has_place AND NOT leased THEN
+  IF in_lane AND NOT leased THEN
     CALL `postbox`.queue_advance(name, this);
   END IF;
 
@@ -4096,38 +4120,6 @@ BEGIN
   VALUES (utc_timestamp(6), 'set', who, given, discarded, user());
 END;;
 
-CREATE PROCEDURE `postbox`.queue_drop_type(who varbinary(255), type varbinary(1020))
-MODIFIES SQL DATA
-BEGIN
-  DECLARE events_max int DEFAULT 2000;
-  DECLARE dropped int;
-  DECLARE has_more boolean;
-
-  REPLACE INTO `postbox`.queue_ignored (consumer, event_id, event_type, ignored_at)
-  SELECT who, e.event_id, type, utc_timestamp(6)
-  FROM `postbox`.queue e FORCE INDEX (queue_state)
-  WHERE e.consumer = who AND e.state = 'aside' AND NOT (e.reason <=> 'no_handler') AND CAST(e.event_type AS binary) = type
-  ORDER BY e.lane, e.aggregate_seq, e.id
-  LIMIT events_max;
-
-  DELETE FROM `postbox`.queue
-  WHERE consumer = who AND state = 'aside' AND NOT (reason <=> 'no_handler') AND CAST(event_type AS binary) = type
-  ORDER BY lane, aggregate_seq, id
-  LIMIT events_max;
-  SET dropped = row_count();
-
-  CALL `postbox`.queue_count(who, 0, dropped);
-
-  SELECT EXISTS (
-    SELECT 1
-    FROM `postbox`.queue e FORCE INDEX (queue_state)
-    WHERE e.consumer = who AND e.state = 'aside' AND CAST(e.event_type AS binary) = type)
-  INTO has_more;
-
-  DELETE FROM `postbox`.queue_unhandled
-  WHERE consumer = who AND event_type = type AND NOT has_more;
-END;;
-
 CREATE PROCEDURE `postbox`.queue_pass_over(
   who          varbinary(255),
   this         binary(16),
@@ -4200,10 +4192,11 @@ passing: BEGIN
     CALL `postbox`.queue_note_unhandled(who, type, this, event, report IS NOT NULL OR gets_type, may_wait, steps_aside);
   END IF;
 
+  -- Without a time that never comes, the commands of release 0.7.0 would take an event that is aside for a failed one.
   UPDATE `postbox`.queue
   SET state = IF(steps_aside, 'aside', 'suspect'),
     reason = IF(steps_aside, 'no_handler', NULL),
-    retry_at = utc_timestamp(6),
+    retry_at = IF(steps_aside, '9999-06-01', utc_timestamp(6)),
     last_outcome = 'unhandled',
     error = CASE
       WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
@@ -4603,12 +4596,12 @@ BEGIN
   END IF;
 
   SELECT max(concat(
-    'a handler has paused consumer ', name, ' until ', date_format(c.paused_until, '%Y-%m-%dT%H:%i:%sZ'), ': ',
-    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' '), '; hint: to go on earlier, run `postbox resume ', name, '`'
+    'a handler has paused consumer ', name, ' until ', date_format(c.handler_paused_until, '%Y-%m-%dT%H:%i:%sZ'), ': ',
+    regexp_replace(c.handler_pause_reason, '[[:cntrl:]]', ' '), '; hint: to go on earlier, run `postbox resume ', name, '`'
   ))
   INTO message
   FROM `postbox`.queue_consumer c
-  WHERE c.consumer = who AND c.paused_until > utc_timestamp(6);
+  WHERE c.consumer = who AND c.handler_paused_until > utc_timestamp(6);
 
   IF message IS NOT NULL THEN
     SET list = json_merge_preserve(list, json_object('code', 'paused', 'subject', '', 'text', message));
@@ -4850,7 +4843,7 @@ WHERE (l.due_at IS NULL OR l.due_at > '9999-01-01') AND l.state = 'scheduled';
 -- The events had their reasons in `retry_at` and in `error`.
 UPDATE `postbox`.queue_consumer c
 STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (queue_state) ON e.consumer = c.consumer AND e.state = 'aside'
-SET e.reason = IF(e.retry_at IS NULL, 'new_type', 'no_handler'), e.retry_at = IF(e.retry_at IS NULL, NULL, utc_timestamp(6));
+SET e.reason = IF(e.retry_at IS NULL, 'new_type', 'no_handler');
 
 UPDATE `postbox`.queue_consumer c
 STRAIGHT_JOIN `postbox`.queue e FORCE INDEX (queue_state) ON e.consumer = c.consumer
@@ -4910,5 +4903,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, '511edc80fce8ebe7', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, 'fea348c4ef6bf5e5', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

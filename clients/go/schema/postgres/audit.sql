@@ -38,6 +38,15 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+DO $names$ DECLARE taken regprocedure; BEGIN
+SELECT p.oid INTO taken
+FROM (VALUES
+  ('audit', 'entity')) own (name, first_parameter)
+JOIN pg_catalog.pg_proc p ON p.proname = own.name
+JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace AND n.nspname = 'postbox'
+WHERE (coalesce(p.proargnames[1], '') = own.first_parameter) IS NOT FALSE;
+IF FOUND THEN RAISE duplicate_function USING MESSAGE = format('function %s already exists', taken); END IF;
+END $names$;
 -- checksum: 69b29f2742cd6942
 -- The audit trail on PostgreSQL 14 and later: who did what, written in the transaction that did it, and changed by nobody.
 -- "postbox" stands for the quoted name of the schema. Nothing here rests on search_path. Nothing is ever dropped.

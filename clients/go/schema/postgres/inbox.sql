@@ -41,6 +41,16 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+DO $names$ DECLARE taken regprocedure; BEGIN
+SELECT p.oid INTO taken
+FROM (VALUES
+  ('accept_in_order', 'consumer'), ('accept_newer', 'consumer'), ('inbox_discard', 'consumer'),
+  ('inbox_expire', 'alone'), ('inbox_forget', 'consumer'), ('inbox_retry', 'consumer')) own (name, first_parameter)
+JOIN pg_catalog.pg_proc p ON p.proname = own.name
+JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace AND n.nspname = 'postbox'
+WHERE (coalesce(p.proargnames[1], '') = own.first_parameter) IS NOT FALSE;
+IF FOUND THEN RAISE duplicate_function USING MESSAGE = format('function %s already exists', taken); END IF;
+END $names$;
 -- checksum: 3e16146cddfb7333
 -- The consumer's side on PostgreSQL 14 and later: each event has its effect once. It needs neither an outbox nor a relay in
 -- its database. A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does.

@@ -66,6 +66,17 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+DO $names$ DECLARE taken regprocedure; BEGIN
+SELECT p.oid INTO taken
+FROM (VALUES
+  ('commit_order_source', 'bin'), ('guard', ''), ('headers_valid', 'headers'),
+  ('install_guard', ''), ('next_seq', 'aggregate_type'), ('publish', 'aggregate_type'),
+  ('use_seq', 'aggregate_type'), ('wake', '')) own (name, first_parameter)
+JOIN pg_catalog.pg_proc p ON p.proname = own.name
+JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace AND n.nspname = 'postbox'
+WHERE (coalesce(p.proargnames[1], '') = own.first_parameter) IS NOT FALSE;
+IF FOUND THEN RAISE duplicate_function USING MESSAGE = format('function %s already exists', taken); END IF;
+END $names$;
 -- checksum: 76a7cb6e21155e77
 -- The outbox as an insert-only log on PostgreSQL 14 and later. Writers insert rows and nobody ever updates one; relays
 -- read what became visible between two snapshots, and record how far they got in `cursor`.
@@ -1358,10 +1369,6 @@ END $body$;
 
 ALTER TABLE "postbox".lease ADD COLUMN IF NOT EXISTS retention_error text;
 
-UPDATE "postbox".lease
-SET retention_error = ltrim(substr(error, length('retention:') + 1)), error = NULL
-WHERE error LIKE 'retention:%';
-
 CREATE OR REPLACE VIEW "postbox".lag AS
 SELECT
   l.stream,
@@ -1474,7 +1481,7 @@ CROSS JOIN LATERAL (
 ) a;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '48804ea812d23f88', 9);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, 'f3ac6d3d6a56dd06', 9);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

@@ -41,6 +41,16 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+DO $names$ DECLARE taken regprocedure; BEGIN
+SELECT p.oid INTO taken
+FROM (VALUES
+  ('accept_in_order', 'consumer'), ('accept_newer', 'consumer'), ('inbox_discard', 'consumer'),
+  ('inbox_expire', 'alone'), ('inbox_forget', 'consumer'), ('inbox_retry', 'consumer')) own (name, first_parameter)
+JOIN pg_catalog.pg_proc p ON p.proname = own.name
+JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace AND n.nspname = 'postbox'
+WHERE (coalesce(p.proargnames[1], '') = own.first_parameter) IS NOT FALSE;
+IF FOUND THEN RAISE duplicate_function USING MESSAGE = format('function %s already exists', taken); END IF;
+END $names$;
 -- checksum: 3e16146cddfb7333
 -- The consumer's side on PostgreSQL 14 and later: each event has its effect once. It needs neither an outbox nor a relay in
 -- its database. A consumer calls accept() or one of its kin in the transaction of the effect: both commit, or neither does.
@@ -744,6 +754,36 @@ WHERE c.relnamespace = '"postbox"'::regnamespace AND i.indisunique AND i.indpred
 -- The step has run, and only its record is missing.
 ELSE
 EXECUTE $step$
+DO $names$ DECLARE taken regprocedure; BEGIN
+SELECT p.oid INTO taken
+FROM (VALUES
+  ('begin_lease', 'lease'), ('check_lease', 'lease'), ('complete', 'lease'),
+  ('declare_consumer', 'consumer'), ('dispatch_leases', 'consumer'), ('end_lease', 'lease'),
+  ('expect_consumers', ''), ('fail_lease', 'lease'), ('finish_lease', 'lease'),
+  ('is_drained', 'consumer'), ('queue_admit', 'consumer'), ('queue_advance', 'consumer'),
+  ('queue_append', 'consumer'), ('queue_check_option', 'key'), ('queue_close', 'consumer'),
+  ('queue_covers', NULL), ('queue_dispatch', NULL), ('queue_enqueue', NULL),
+  ('queue_expire', 'consumer'), ('queue_find_older', 'consumer'), ('queue_frozen', 'consumer'),
+  ('queue_had_applied', NULL), ('queue_has_joined_late', NULL), ('queue_heartbeat', 'consumer'),
+  ('queue_inherit', NULL), ('queue_is_copy', ''), ('queue_lease_due', 'policy'),
+  ('queue_lease_heads', 'policy'), ('queue_mark_overtaken', 'consumer'), ('queue_may_replace', 'consumer'),
+  ('queue_may_rest', 'consumer'), ('queue_mistakes', 'consumer'), ('queue_note_failure', NULL),
+  ('queue_note_success', NULL), ('queue_note_unhandled', 'consumer'), ('queue_open_lanes', 'consumer'),
+  ('queue_outbox_faults', 'lacks_relay'), ('queue_park', NULL), ('queue_parked_at', NULL),
+  ('queue_pass_over', 'consumer'), ('queue_predict_death', 'lease'), ('queue_prepare_worker', 'policy'),
+  ('queue_probe', NULL), ('queue_promote', 'consumer'), ('queue_record', 'lease'),
+  ('queue_resolve', 'consumer'), ('queue_resting', 'consumer'), ('queue_resting', NULL),
+  ('queue_return_lane', 'consumer'), ('queue_returning', 'consumer'), ('queue_review_outages', NULL),
+  ('queue_seize', 'lease'), ('queue_serve', 'consumer'), ('queue_settle', 'consumer'),
+  ('queue_store', 'consumer'), ('queue_store', NULL), ('queue_sweep', 'consumer'),
+  ('queue_timeout_hint', 'lease'), ('queue_types_of', 'consumer'), ('queue_wake', 'consumer'),
+  ('queue_walk_lanes', 'policy'), ('queue_wants_all', 'consumer'), ('queue_warnings', 'consumer'),
+  ('set_consumer', 'consumer'), ('subscribe', 'consumer'), ('take', 'consumer')) own (name, first_parameter)
+JOIN pg_catalog.pg_proc p ON p.proname = own.name
+JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace AND n.nspname = 'postbox'
+WHERE (coalesce(p.proargnames[1], '') = own.first_parameter) IS NOT FALSE;
+IF FOUND THEN RAISE duplicate_function USING MESSAGE = format('function %s already exists', taken); END IF;
+END $names$;
 -- checksum: 4f9c845c37ffb4fc
 -- The receive queue. It needs the inbox. schema/current explains each table in its present form.
 
@@ -1722,6 +1762,83 @@ BEGIN
   END IF;
 END $body$;
 
+CREATE FUNCTION "postbox".queue_return(consumer text, types text[], max integer)
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
+  unhandled  record;
+  lanes      uuid[];
+  this       uuid;
+BEGIN
+  -- A receiver may be adding one of the lanes, and waiting for another that the caller has locked.
+  PERFORM
+  FROM "postbox".queue_receiver r
+  WHERE r.consumer = consumer
+  FOR UPDATE SKIP LOCKED;
+
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+
+  PERFORM "postbox".queue_lock_counter(consumer);
+
+  UPDATE "postbox".queue_lane
+  SET due_at = now()
+  WHERE ctid = ANY (ARRAY(
+    SELECT l.ctid
+    FROM "postbox".queue_lane l
+    WHERE l.consumer = consumer AND l.due_at > now() AND l.due_at <= now() + interval '6 s' AND (
+      SELECT e.last_outcome = 'unhandled' AND e.event_type = ANY (types)
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id = l.head)
+    ORDER BY l.due_at
+    FOR UPDATE SKIP LOCKED));
+
+  FOR unhandled IN
+    SELECT u.ctid, u.event_type, u.return_from
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = ANY (types)
+  LOOP
+    lanes := ARRAY(
+      SELECT DISTINCT ON (e.event_type, e.lane) e.lane
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside'
+        AND (e.event_type, e.lane) >= (unhandled.event_type, coalesce(unhandled.return_from, first_lane))
+        AND e.event_type <= unhandled.event_type
+      ORDER BY e.event_type, e.lane
+      LIMIT max + 1);
+
+    FOREACH this IN ARRAY lanes[:max] LOOP
+      -- IS NOT NULL would let the planner choose the index of due lanes.
+      PERFORM
+      FROM "postbox".queue_lane l
+      WHERE l.consumer = consumer AND l.lane = this AND num_nulls(l.due_at) = 0
+      FOR UPDATE SKIP LOCKED;
+
+      IF FOUND OR NOT EXISTS (
+        SELECT
+        FROM "postbox".queue_lane l
+        WHERE l.consumer = consumer AND l.lane = this
+      ) THEN
+        PERFORM "postbox".queue_return_lane(consumer, this, types);
+      END IF;
+    END LOOP;
+
+    -- After the last lane, another round looks for those that were leased.
+    IF lanes = '{}' AND unhandled.return_from IS NULL THEN
+      DELETE FROM "postbox".queue_unhandled u
+      WHERE u.ctid = unhandled.ctid;
+    ELSE
+      UPDATE "postbox".queue_unhandled u
+      SET since = now(), return_from = lanes[max + 1]
+      WHERE u.ctid = unhandled.ctid;
+    END IF;
+  END LOOP;
+END $body$;
+
 CREATE FUNCTION "postbox".queue_find_aside(consumer text)
 RETURNS void
 LANGUAGE plpgsql
@@ -2036,6 +2153,62 @@ BEGIN
   ON CONFLICT ON CONSTRAINT queue_unhandled_pkey DO UPDATE
   SET aside_at = now()
   WHERE u.aside_at IS NULL;
+END $body$;
+
+CREATE FUNCTION "postbox".queue_drop_kept(consumer text)
+RETURNS void
+LANGUAGE plpgsql
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  events_max CONSTANT integer := 5000;
+
+  -- A variable would otherwise take the collation of the argument, and not that of the index.
+  this    text COLLATE "default";
+  dropped uuid[];
+BEGIN
+  FOR this IN
+    SELECT u.event_type
+    FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer
+      AND u.aside_at IS NOT NULL
+      AND NOT "postbox".queue_is_new_type(u.event_type)
+      AND NOT "postbox".queue_wants(u.consumer, u.event_type)
+  LOOP
+    PERFORM "postbox".queue_lock_counter(consumer);
+
+    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
+    WITH deleted AS (
+      DELETE FROM "postbox".queue
+      WHERE ctid = ANY (ARRAY(
+        SELECT e.ctid
+        FROM "postbox".queue e
+        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this AND e.retry_at IS NULL
+        ORDER BY e.event_type
+        LIMIT events_max
+        FOR UPDATE SKIP LOCKED))
+      RETURNING event_id)
+    SELECT coalesce(array_agg(d.event_id), '{}') INTO dropped
+    FROM deleted d;
+
+    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
+    SELECT consumer, unnest(dropped), this
+    ON CONFLICT DO NOTHING;
+
+    PERFORM "postbox".queue_count(consumer, 0, cardinality(dropped));
+
+    DELETE FROM "postbox".queue_unhandled u
+    WHERE u.consumer = consumer AND u.event_type = this AND (
+      SELECT e.id
+      FROM "postbox".queue e
+      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
+      ORDER BY e.event_type
+      LIMIT 1) IS NULL;
+  END LOOP;
 END $body$;
 
 CREATE FUNCTION "postbox".queue_latest_option(consumer text, key text)
@@ -2506,7 +2679,7 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version = 11) THEN
 IF ARRAY[
-  'column queue_consumer.paused_until', 'column queue_consumer.pause_reason', 'column queue_consumer.is_ordered',
+  'column queue_consumer.handler_paused_until', 'column queue_consumer.handler_pause_reason', 'column queue_consumer.is_ordered',
   'column queue_consumer.regroup_from', 'column queue_consumer.split_into', 'column queue_worker.delivered_at',
   'column queue_type.consumers', 'column queue_future.published_at', 'column queue_lease.is_repeat',
   'column queue_lease.time_limit_ms', 'column queue.published_at', 'column queue.is_backfill',
@@ -2532,13 +2705,29 @@ EXECUTE $step$
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
 -- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name.
 
--- Each worker's call reads this table first, so it waits here before it has locked another.
+-- Each worker's call reads queue_consumer first, so it waits there before it has locked another table. A receiver or a query may
+-- lock in another order, and a deadlock with one only ends this attempt.
+DO $body$
+BEGIN
+  FOR attempt IN 1..4 LOOP
+    BEGIN
+      LOCK TABLE "postbox".queue_consumer, "postbox".queue_worker, "postbox".queue_type, "postbox".queue_future,
+        "postbox".queue_event, "postbox".queue_counter, "postbox".queue_unhandled;
+      EXIT;
+    EXCEPTION WHEN deadlock_detected THEN
+      IF attempt = 4 THEN
+        RAISE;
+      END IF;
+    END;
+  END LOOP;
+END $body$;
+
 ALTER TABLE "postbox".queue_consumer
-  ADD COLUMN paused_until timestamptz,
-  ADD COLUMN pause_reason text,
-  ADD COLUMN is_ordered   boolean NOT NULL DEFAULT true,
-  ADD COLUMN regroup_from uuid,
-  ADD COLUMN split_into   text;
+  ADD COLUMN handler_paused_until timestamptz,
+  ADD COLUMN handler_pause_reason text,
+  ADD COLUMN is_ordered           boolean NOT NULL DEFAULT true,
+  ADD COLUMN regroup_from         uuid,
+  ADD COLUMN split_into           text;
 
 ALTER TABLE "postbox".queue_worker
   ADD COLUMN delivered_at timestamptz;
@@ -2827,7 +3016,8 @@ BEGIN
       END LOOP;
 
       IF runs > 0 THEN
-        INSERT INTO "postbox".queue_lease (id, consumer, lanes, firsts, lasts, worker, is_trial, is_repeat, time_limit_ms, expires_at)
+        INSERT INTO "postbox".queue_lease (
+          id, consumer, lanes, firsts, lasts, worker, is_trial, is_repeat, time_limit_ms, expires_at)
         VALUES (
           lease, policy.consumer, lanes, firsts, lasts, worker, is_trial, repeats, limit_ms,
           clock_timestamp() + policy.lease_ms * interval '1 ms');
@@ -3043,8 +3233,9 @@ DECLARE
   paused  text;
 BEGIN
   UPDATE "postbox".queue_consumer c
-  SET paused_until = ends_at, pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
-  WHERE (c.paused_until < ends_at) IS NOT FALSE AND c.consumer = (
+  SET handler_paused_until = ends_at,
+    handler_pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
+  WHERE (c.handler_paused_until < ends_at) IS NOT FALSE AND c.consumer = (
     SELECT s.consumer
     FROM "postbox".queue_lease s
     WHERE s.id = lease AND s.state = 'open')
@@ -3131,7 +3322,7 @@ BEGIN
   touched := ARRAY(SELECT DISTINCT unnest(lanes || targets) ORDER BY 1);
 
   SELECT bool_or((
-    SELECT l.state = 'leased'
+    SELECT l.due_at IS NULL
     FROM "postbox".queue_lane l
     WHERE l.consumer = consumer AND l.lane = this
     ORDER BY l.head DESC
@@ -3265,7 +3456,7 @@ BEGIN
 
   -- A worker of release 0.7.0 would take an obstacle for success.
   SELECT now() - w.started_at AS age, w.started_at, w.delivered_at, c.is_subscribed,
-    c.is_paused OR c.paused_until > now() AS is_paused
+    c.is_paused OR c.handler_paused_until > now() AS is_paused
   INTO own
   FROM "postbox".queue_worker w
   JOIN "postbox".queue_consumer c ON c.consumer = consumer
@@ -3362,8 +3553,8 @@ BEGIN
   FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
     UPDATE "postbox".queue_lane l
     SET head = heads[this],
-      state = CASE WHEN l.state = 'leased' THEN l.state ELSE 'scheduled' END,
-      due_at = CASE WHEN l.state <> 'leased' THEN now() END,
+      state = CASE WHEN l.due_at IS NULL THEN 'leased' ELSE 'scheduled' END,
+      due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END,
       missing_type = NULL,
       missing_version = NULL
     WHERE l.consumer = consumer AND l.lane = lanes[this];
@@ -3822,7 +4013,7 @@ BEGIN
       UPDATE "postbox".queue_lane l
       SET due_at = lease.taken_at
       WHERE l.consumer = consumer AND l.lane = ANY (lease.lanes) AND l.due_at = now()
-        AND (SELECT c.paused_until FROM "postbox".queue_consumer c WHERE c.consumer = consumer) > lease.taken_at;
+        AND (SELECT c.handler_paused_until FROM "postbox".queue_consumer c WHERE c.consumer = consumer) > lease.taken_at;
     END LOOP;
   END IF;
 
@@ -4155,7 +4346,7 @@ BEGIN
     PERFORM "postbox".queue_expire(consumer);
   END IF;
 
-  IF policy.is_paused OR policy.paused_until > now() OR "postbox".queue_is_copy() THEN
+  IF policy.is_paused OR policy.handler_paused_until > now() OR "postbox".queue_is_copy() THEN
     RETURN;
   END IF;
 
@@ -4441,7 +4632,7 @@ BEGIN
   END IF;
 
   policy := stored.policy;
-  policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
+  policy.is_paused := policy.is_paused OR (policy.handler_paused_until > now()) IS TRUE;
   policy.rate := coalesce(stored.rate, policy.rate);
   lease_ms := policy.lease_ms;
   seen_at := stored.seen_at;
@@ -4530,7 +4721,7 @@ SET enable_sort = off
 SET jit = off
 AS $body$
   SELECT c.is_paused
-    OR (c.paused_until > now()) IS TRUE
+    OR (c.handler_paused_until > now()) IS TRUE
     OR c.regroup_from IS NULL
     AND (
       SELECT l.due_at
@@ -4784,9 +4975,9 @@ BEGIN
 
   -- A paused consumer's reply has no events, so a busy one saves this statement.
   IF events = '[]' AND served.wait_ms IS NULL THEN
-    SELECT c.pause_reason INTO paused
+    SELECT c.handler_pause_reason INTO paused
     FROM "postbox".queue_consumer c
-    WHERE c.consumer = consumer AND c.paused_until > now();
+    WHERE c.consumer = consumer AND c.handler_paused_until > now();
   END IF;
 
   -- The queue is read after the outbox, so that no event can pass between the two.
@@ -4965,33 +5156,26 @@ BEGIN
   WHERE r.consumer = consumer
   FOR UPDATE;
 
-  SELECT l.state = 'leased' INTO is_leased
+  SELECT l.due_at IS NULL INTO is_leased
   FROM "postbox".queue_lane l
   WHERE l.consumer = consumer AND l.lane = lane
   FOR UPDATE;
 
-  -- An event that has stepped aside keeps its place until a newer one overtakes it.
-  SELECT e.state, e.is_raw, e.aggregate_seq,
-    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome = 'unhandled' AS has_place
-  INTO event
+  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') AS is_in_lane INTO event
   FROM "postbox".queue e
   WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  IF NOT FOUND OR event.has_place AND is_leased THEN
+  IF NOT FOUND OR event.is_in_lane AND is_leased THEN
     RETURN 0;
   ELSIF verb = 'discard' THEN
     UPDATE "postbox".queue e
     SET state = 'discarded'
     WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  ELSIF event.has_place OR event.is_raw THEN
-    -- An undecodable message goes back to the receiver.
+  ELSIF event.is_in_lane OR event.is_raw THEN
+    -- An event in its lane keeps its place. An undecodable message goes back to the receiver.
     UPDATE "postbox".queue e
     SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, reason = NULL, attempts = 0, retry_at = NULL
     WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-
-    IF event.state = 'aside' THEN
-      PERFORM "postbox".queue_open_lanes(consumer, ARRAY[lane], ARRAY[id]);
-    END IF;
   ELSIF event.state = 'early' THEN
     -- A retry of an early event gives up the missing numbers before it.
     changed := "postbox".queue_promote(consumer, lane, event.aggregate_seq, last_id);
@@ -5004,7 +5188,7 @@ BEGIN
     PERFORM "postbox".queue_append(consumer, lane, id);
   END IF;
 
-  IF event.has_place THEN
+  IF event.is_in_lane THEN
     PERFORM "postbox".queue_advance(consumer, ARRAY[lane]);
   END IF;
 
@@ -5150,63 +5334,6 @@ BEGIN
   VALUES ('set', consumer, given, discarded, current_user);
 END $body$;
 
-CREATE OR REPLACE FUNCTION "postbox".queue_drop_kept(consumer text)
-RETURNS void
-LANGUAGE plpgsql
-SET enable_seqscan = off
-SET enable_bitmapscan = off
-SET enable_sort = off
-SET jit = off
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  events_max CONSTANT integer := 5000;
-
-  -- A variable would otherwise take the collation of the argument, and not that of the index.
-  this    text COLLATE "default";
-  dropped uuid[];
-BEGIN
-  FOR this IN
-    SELECT u.event_type
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer
-      AND u.aside_at IS NOT NULL
-      AND NOT "postbox".queue_is_new_type(u.event_type)
-      AND NOT "postbox".queue_wants(u.consumer, u.event_type)
-  LOOP
-    PERFORM "postbox".queue_lock_counter(consumer);
-
-    -- With `=` instead of BETWEEN, the planner would drop the ORDER BY that selects the index.
-    WITH deleted AS (
-      DELETE FROM "postbox".queue
-      WHERE ctid = ANY (ARRAY(
-        SELECT e.ctid
-        FROM "postbox".queue e
-        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
-          AND e.reason IS DISTINCT FROM 'no_handler'
-        ORDER BY e.event_type
-        LIMIT events_max
-        FOR UPDATE SKIP LOCKED))
-      RETURNING event_id)
-    SELECT coalesce(array_agg(d.event_id), '{}') INTO dropped
-    FROM deleted d;
-
-    INSERT INTO "postbox".queue_ignored (consumer, event_id, event_type)
-    SELECT consumer, unnest(dropped), this
-    ON CONFLICT DO NOTHING;
-
-    PERFORM "postbox".queue_count(consumer, 0, cardinality(dropped));
-
-    DELETE FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.event_type = this AND (
-      SELECT e.id
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
-      ORDER BY e.event_type
-      LIMIT 1) IS NULL;
-  END LOOP;
-END $body$;
-
 CREATE OR REPLACE FUNCTION "postbox".queue_pass_over(consumer text, lane uuid, id bigint, report text)
 RETURNS boolean
 LANGUAGE plpgsql
@@ -5271,10 +5398,11 @@ BEGIN
       consumer, event.event_type, lane, id, report IS NOT NULL OR takers.gets_type, may_wait);
   END IF;
 
+  -- Without a time that never comes, the commands of release 0.7.0 would take an event that is aside for a failed one.
   UPDATE "postbox".queue e
   SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
     reason = CASE WHEN steps_aside THEN 'no_handler' END,
-    retry_at = now(),
+    retry_at = CASE WHEN steps_aside THEN '9999-06-01' ELSE now() END,
     last_outcome = 'unhandled',
     error = CASE
       WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
@@ -5384,82 +5512,6 @@ BEGIN
     SET late_at = now()
     WHERE c.late_at IS DISTINCT FROM now();
   END IF;
-END $body$;
-
-CREATE OR REPLACE FUNCTION "postbox".queue_return(consumer text, types text[], max integer)
-RETURNS void
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  first_lane constant uuid := '00000000-0000-0000-0000-000000000000';
-  unhandled  record;
-  lanes      uuid[];
-  this       uuid;
-BEGIN
-  -- A receiver may be adding one of the lanes, and waiting for another that the caller has locked.
-  PERFORM
-  FROM "postbox".queue_receiver r
-  WHERE r.consumer = consumer
-  FOR UPDATE SKIP LOCKED;
-
-  IF NOT FOUND THEN
-    RETURN;
-  END IF;
-
-  PERFORM "postbox".queue_lock_counter(consumer);
-
-  UPDATE "postbox".queue_lane
-  SET due_at = now()
-  WHERE ctid = ANY (ARRAY(
-    SELECT l.ctid
-    FROM "postbox".queue_lane l
-    WHERE l.consumer = consumer AND l.due_at > now() AND l.due_at <= now() + interval '6 s' AND (
-      SELECT e.last_outcome = 'unhandled' AND e.event_type = ANY (types)
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.lane = l.lane AND e.id = l.head)
-    ORDER BY l.due_at
-    FOR UPDATE SKIP LOCKED));
-
-  FOR unhandled IN
-    SELECT u.ctid, u.event_type, u.return_from
-    FROM "postbox".queue_unhandled u
-    WHERE u.consumer = consumer AND u.event_type = ANY (types)
-  LOOP
-    lanes := ARRAY(
-      SELECT DISTINCT ON (e.event_type, e.lane) e.lane
-      FROM "postbox".queue e
-      WHERE e.consumer = consumer AND e.state = 'aside'
-        AND (e.event_type, e.lane) >= (unhandled.event_type, coalesce(unhandled.return_from, first_lane))
-        AND e.event_type <= unhandled.event_type
-      ORDER BY e.event_type, e.lane
-      LIMIT max + 1);
-
-    FOREACH this IN ARRAY lanes[:max] LOOP
-      PERFORM
-      FROM "postbox".queue_lane l
-      WHERE l.consumer = consumer AND l.lane = this AND l.state <> 'leased'
-      FOR UPDATE SKIP LOCKED;
-
-      IF FOUND OR NOT EXISTS (
-        SELECT
-        FROM "postbox".queue_lane l
-        WHERE l.consumer = consumer AND l.lane = this
-      ) THEN
-        PERFORM "postbox".queue_return_lane(consumer, this, types);
-      END IF;
-    END LOOP;
-
-    -- After the last lane, another round looks for those that were leased.
-    IF lanes = '{}' AND unhandled.return_from IS NULL THEN
-      DELETE FROM "postbox".queue_unhandled u
-      WHERE u.ctid = unhandled.ctid;
-    ELSE
-      UPDATE "postbox".queue_unhandled u
-      SET since = now(), return_from = lanes[max + 1]
-      WHERE u.ctid = unhandled.ctid;
-    END IF;
-  END LOOP;
 END $body$;
 
 CREATE OR REPLACE FUNCTION "postbox".queue_may_rest(consumer text, event_type text, schema_version integer)
@@ -5726,10 +5778,10 @@ BEGIN
   SELECT 'paused', '', format(
     'a handler has paused consumer %1$s until %2$s: %3$s; hint: to go on earlier, run `postbox resume %1$s`',
     name,
-    to_char(c.paused_until AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
-    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' ', 'g'))
+    to_char(c.handler_paused_until AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+    regexp_replace(c.handler_pause_reason, '[[:cntrl:]]', ' ', 'g'))
   FROM "postbox".queue_consumer c
-  WHERE c.consumer = consumer AND c.paused_until > now();
+  WHERE c.consumer = consumer AND c.handler_paused_until > now();
 
   FOR subject IN SELECT DISTINCT f.worker FROM "postbox".queue_frozen(consumer, '15 s') f LOOP
     code := 'frozen';
@@ -5981,8 +6033,7 @@ WHERE l.state = 'scheduled' AND (l.due_at IS NULL OR l.due_at > '7999-01-01');
 
 -- The events had their reasons in `retry_at` and in `error`.
 UPDATE "postbox".queue e
-SET reason = CASE WHEN e.retry_at IS NULL THEN 'new_type' ELSE 'no_handler' END,
-  retry_at = CASE WHEN e.retry_at IS NOT NULL THEN now() END
+SET reason = CASE WHEN e.retry_at IS NULL THEN 'new_type' ELSE 'no_handler' END
 WHERE e.state = 'aside';
 
 UPDATE "postbox".queue e
@@ -6035,14 +6086,14 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('INSERT', 'DELETE') AND p.proacl IS NOT NULL AND NOT p.prosecdef
       AND (p.proname LIKE 'queue\_%' OR p.proname IN (
         'dispatch_leases', 'begin_lease', 'finish_lease', 'end_lease', 'fail_lease', 'check_lease', 'leave_queue', 'is_drained',
-        'join_queue', 'declare_worker', 'declare_consumer', 'set_consumer', 'pause_consumer'))
+        'join_queue', 'declare_worker', 'declare_consumer', 'subscribe', 'set_consumer', 'pause_consumer'))
   LOOP
     EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '9723d05bca1f8888', 10);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '292fed0d9ce6c3b4', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

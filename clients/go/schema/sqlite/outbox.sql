@@ -232,10 +232,6 @@ INSERT INTO "postbox_migration" (part, version, checksum, at, compatible_from) V
 -- it alone.
 ALTER TABLE "postbox_lease" ADD COLUMN retention_error TEXT;
 
-UPDATE "postbox_lease"
-SET retention_error = ltrim(substr(error, length('retention:') + 1)), error = NULL
-WHERE error LIKE 'retention:%';
-
 DROP VIEW IF EXISTS "postbox_lag";
 
 CREATE VIEW "postbox_lag" AS
@@ -350,4 +346,4 @@ FROM "postbox_held" h
 JOIN "postbox_outbox" o ON o.id = h.id
 WHERE h.state <> 'done';
 
-INSERT INTO "postbox_migration" (part, version, checksum, at, compatible_from) VALUES ('outbox', 4, '79924dc6b6da3207', CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER), 2);
+INSERT INTO "postbox_migration" (part, version, checksum, at, compatible_from) VALUES ('outbox', 4, '1773e11029b6e4be', CAST(round((julianday('now') - 2440587.5) * 86400000) AS INTEGER), 2);

@@ -75,6 +75,14 @@ impl Product {
         parser.finish().into_iter().filter(|object| !object.is_replacement).collect()
     }
 
+    /// The routines that a step creates even if they exist.
+    pub(crate) fn replaced_by(self, step: &Migration) -> Vec<Object> {
+        let mut parser = Parser::new(self);
+        parser.read_migration(step.script());
+
+        parser.finish().into_iter().filter(|object| object.is_replacement && object.is_routine()).collect()
+    }
+
     /// What shows that a step has run: the columns and primary keys that it adds. Without any, it is its other keys and
     /// new routines, which a database can lack. There is no evidence of a step that only replaces routines, or is not
     /// postbox's.

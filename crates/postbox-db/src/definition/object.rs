@@ -66,6 +66,12 @@ impl Object {
         format!("{{schema}}.{}({})", self.name, self.parameters.join(", "))
     }
 
+    /// The name of a routine's first parameter, or nothing.
+    pub(crate) fn first_parameter(&self) -> &'static str {
+        let mut words = self.parameters.first().copied().unwrap_or_default().split_whitespace();
+        words.find(|word| !["OUT", "INOUT"].contains(word)).unwrap_or_default()
+    }
+
     /// Whether its table's `CREATE TABLE` includes it.
     pub(crate) fn is_inline(&self) -> bool {
         matches!(self.kind, Kind::Column | Kind::Default | Kind::PrimaryKey | Kind::Key | Kind::Attachment)

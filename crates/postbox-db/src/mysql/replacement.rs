@@ -9,6 +9,9 @@ use mysql_async::prelude::Queryable;
 /// The error for naming another definer without the privilege for that.
 const NEEDS_SUPER: u16 = 1227;
 
+/// The error for a grant on a routine that the migration has removed.
+const NO_SUCH_ROUTINE: u16 = 1305;
+
 /// Runs one statement of a migration that replaces routines. `template` has the placeholder `{schema}`. A new
 /// routine gets the definer of the routine `model`.
 pub(super) async fn run(conn: &mut Conn, database: &str, template: &str, model: &str) -> mysql_async::Result<()> {
@@ -65,7 +68,7 @@ pub(super) async fn restore_grants(conn: &mut Conn, database: &str, earlier: &[S
     let remaining = grants(conn, database).await;
 
     for grant in earlier.iter().filter(|grant| !remaining.contains(grant)) {
-        if conn.query_drop(grant).await.is_err() {
+        if conn.query_drop(grant).await.is_err_and(|error| number(&error) != Some(NO_SUCH_ROUTINE)) {
             tracing::warn!("a replaced routine has lost a grant; hint: run {grant}");
         }
     }

@@ -7,7 +7,7 @@
 //! A part is a separately versioned piece of the schema, such as the outbox or the inbox, and a step is one of its
 //! migrations. The ledger is the table `migration`, which has one row per applied step.
 
-use super::{catalog, exposure, partitions};
+use super::{catalog, exposure, partitions, taken_names};
 use crate::admin::Migrated;
 use crate::definition::Product;
 use crate::error::refused;
@@ -84,7 +84,8 @@ pub async fn install_with(
     let from = verified_version(tx.client(), schema, part).await?;
     for step in part.steps.iter().filter(|step| step.version > from) {
         let apply_step =
-            [extend_ledger_sql(step, schema), step.sql(schema), record_step_sql(part, step, schema)].concat();
+            [extend_ledger_sql(step, schema), step_sql(part, step, schema), record_step_sql(part, step, schema)]
+                .concat();
         tx.batch_execute(&apply_step).await.map_err(failed)?;
     }
     exposure::revoke_defaults(tx.client(), schema).await?;
@@ -183,6 +184,10 @@ pub fn upgrade_script(
     Ok(text + "COMMIT;\n")
 }
 
+fn step_sql(part: &Part, step: &Migration, schema: &str) -> String {
+    taken_names::refuse_sql(part, step, schema) + &step.sql(schema)
+}
+
 /// A `DO` block that fails unless the step is recorded. A later step would otherwise hide that this one has never run.
 fn require_step_sql(part: &Part, step: &Migration, schema: &str) -> String {
     let schema = quote(schema);
@@ -206,7 +211,7 @@ fn step_unless_applied_sql(part: &Part, step: &Migration, schema: &str) -> Strin
     let extend_ledger = extend_ledger_sql(step, schema);
     let has_run = catalog::has_all_sql(schema, &Product::Postgres.evidence(step));
     let initial_rows = initial_rows_sql(step, schema);
-    let statements = step.sql(schema);
+    let statements = step_sql(part, step, schema);
     let record_step = record_step_sql(part, step, schema);
 
     let schema = quote(schema);

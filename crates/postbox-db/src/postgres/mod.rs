@@ -10,6 +10,7 @@ pub mod inventory;
 pub mod migrate;
 pub mod partitions;
 pub mod roles;
+mod taken_names;
 
 use crate::admin::Migrated;
 use postbox::schema::Part;

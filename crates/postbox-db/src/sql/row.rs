@@ -31,7 +31,9 @@ impl Column for &str {
             Row::Postgres(row) => row.columns().iter().position(|column| column.name() == self),
             // MySQL names the columns of its catalog in upper case.
             #[cfg(feature = "mysql")]
-            Row::MySql(row) => row.columns_ref().iter().position(|it| it.name_ref().eq_ignore_ascii_case(self.as_bytes())),
+            Row::MySql(row) => {
+                row.columns_ref().iter().position(|it| it.name_ref().eq_ignore_ascii_case(self.as_bytes()))
+            }
             Row::Cells(_) => None,
         };
         position.unwrap_or_else(|| panic!("the query has no column {self}"))

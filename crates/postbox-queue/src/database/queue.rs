@@ -17,6 +17,9 @@ pub(crate) const IS_KEPT: &str = "(state = 'aside' AND coalesce(reason, 'new_typ
 /// The condition for a row of the table `queue` whose event is waiting in its lane.
 pub(crate) const IN_LANE: &str = "state IN ('new', 'suspect', 'dead')";
 
+/// The `expires_us` of a lease that `postbox consumers move` holds. It never comes, so no receiver takes that lease.
+pub(crate) const HELD_BY_MOVE_US: i64 = i64::MAX;
+
 /// A new consumer's ids begin after this one. The lower ones are for the events that it inherits.
 pub(crate) const OWN_IDS_FROM: i64 = 100_000_000_000;
 

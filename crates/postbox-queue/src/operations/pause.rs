@@ -22,7 +22,8 @@ impl Queue {
         let ends_both = is_operators && !pauses;
         let own_row = self.consumers_sql(Some(consumer));
 
-        let is_paused = self.dialect.flag(&format!("(is_paused OR {ends_both} AND paused_until > {})", self.now_sql()));
+        let now = self.now_sql();
+        let is_paused = self.dialect.flag(&format!("(is_paused OR {ends_both} AND handler_paused_until > {now})"));
         let is_moved = self.dialect.flag("renamed_to = consumer");
         let read_pause = format!("SELECT {is_paused}, {is_moved} FROM {schema}.queue_consumer WHERE {own_row}");
         match self.query("read the consumer", read_pause).await?.first() {
@@ -49,7 +50,7 @@ impl Queue {
         let change_pause = format!(
             "BEGIN;
              UPDATE {schema}.queue_consumer
-             SET is_paused = {pauses}, paused_until = CASE WHEN NOT {ends_both} THEN paused_until END
+             SET is_paused = {pauses}, handler_paused_until = CASE WHEN NOT {ends_both} THEN handler_paused_until END
              WHERE {own_row};
              {record};
              COMMIT"

@@ -63,7 +63,7 @@ pub(super) fn require_supported(act: &Act) -> Result<(), SourceError> {
 /// An event's state, as far as this operation is concerned.
 ///
 /// An event with a reused id may be a repeat. So a retry includes it only if it names the event's id or quotes its error.
-/// One that has stepped aside returns by itself.
+/// One that has stepped aside returns by itself, and would lose its place through a retry.
 pub(super) fn state_sql(act: &Act, filter: &Filter) -> String {
     // Ids that come with a pattern are those of a group of dead events, which the operator has not named one by one.
     let has_pattern = matches!(filter.error, Some(ErrorMatch::Pattern(_)));

@@ -178,7 +178,8 @@ impl Queue {
     async fn read_receivers(&self) -> Result<Vec<Receiver>, SourceError> {
         let now = self.dialect.now();
         let read_receivers = format!(
-            "SELECT r.consumer, r.owner, r.error, r.backlog, r.received, r.duplicates, c.may_replace, c.pause_reason,
+            "SELECT r.consumer, r.owner, r.error, r.backlog, r.received, r.duplicates, c.may_replace,
+               c.handler_pause_reason AS pause_reason,
                {now} AS now_us,
                {is_held} AS is_held,
                {paused_until} AS paused_until,
@@ -188,7 +189,7 @@ impl Queue {
              WHERE r.{ours}
              ORDER BY r.consumer",
             is_held = self.dialect.flag(&format!("r.expires_us > {now}")),
-            paused_until = self.dialect.micros("c.paused_until"),
+            paused_until = self.dialect.micros("c.handler_paused_until"),
             applied_at = self.dialect.micros("max(a.applied_at)"),
             schema = self.schema,
             ours = self.consumers_sql(None),

@@ -50,8 +50,8 @@ pub(super) const POLICY: Table = table(
         ("recognition", Kind::Text),
         ("id_field", Kind::Text),
         ("ids_changed_us", Kind::Integer),
-        ("paused_until", Kind::Time),
-        ("pause_reason", Kind::Text),
+        ("handler_paused_until", Kind::Time),
+        ("handler_pause_reason", Kind::Text),
     ],
 );
 

@@ -12,9 +12,6 @@ use std::time::Duration;
 use tokio::time::Instant;
 use uuid::Uuid;
 
-/// The `expires_us` of a lease that `postbox consumers move` holds. It never comes, so no receiver takes that lease.
-pub(crate) const HELD_BY_MOVE_US: i64 = i64::MAX;
-
 /// The length to which a reported error is cut.
 const ERROR_CHARS_MAX: usize = 4_000;
 

@@ -233,10 +233,7 @@ fn the_upgrade_gives_a_horizon_only_to_a_consumer_that_has_forgotten(server: Ser
     install_earlier_queue(&site);
 
     // The migration infers that ids have expired if a consumer has received more events than the inbox has ids.
-    for consumer in ["billing", "search"] {
-        site.call(&format!("subscribe('{consumer}')")).unwrap();
-    }
-    site.sql("UPDATE postbox.queue_receiver SET received = 1");
+    site.sql("INSERT INTO postbox.queue_receiver (consumer, received) VALUES ('billing', 1), ('search', 1)");
     site.sql(&format!("SELECT postbox.accept('search', '{}')", uuid::Uuid::now_v7()));
 
     site.postbox("migrate queue");

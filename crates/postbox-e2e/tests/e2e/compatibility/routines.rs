@@ -1,11 +1,12 @@
-//! The migrations no longer have the routines of earlier releases. These tests install each release's own scripts, and compare
-//! the upgraded routines with those of a new database.
+//! The migrations no longer have the routines of earlier releases. These tests therefore install each release's own scripts, and
+//! upgrade its routines.
 
 use crate::support::site::{Server, Site};
 use crate::support::terminal::ROOT;
 
 /// The releases 0.3.0 to 0.7.0. The earlier ones have no queue, and no scripts in their repository.
-const COMMITS: [&str; 5] = ["53b560c", "74aaa3d", "cefd6d5", "172b727f", "e6b4742b"];
+const COMMITS: [&str; 5] = ["53b560c", "74aaa3d", "cefd6d5", "172b727f", LAST_RELEASE];
+const LAST_RELEASE: &str = "e6b4742b";
 
 fn install_release(site: &Site, commit: &str) {
     let dialect = if site.server.is_postgres() { "postgres" } else { "mysql" };
@@ -56,8 +57,52 @@ fn each_release_gets_the_routines_of_a_new_database(server: Server) {
     }
 }
 
-mod full_tier {
-    use super::each_release_gets_the_routines_of_a_new_database;
+/// MySQL cannot replace a routine atomically. On PostgreSQL, a call that waits for the migration goes on with its old definition.
+fn no_call_fails_while_the_routines_are_replaced(server: Server) {
+    let dispatch = format!("dispatch_leases('billing', '{}', 'old', 1, '{{}}', 1, 1, '{{}}')", uuid::Uuid::now_v7());
+    let take = if server.is_postgres() { "SELECT * FROM" } else { "CALL" };
 
-    crate::support::site::on_all_servers! { each_release_gets_the_routines_of_a_new_database }
+    for call in [format!("{take} postbox.take('billing', 1);"), format!("CALL postbox.{dispatch};")] {
+        let site = Site::new(server);
+        install_release(&site, LAST_RELEASE);
+        site.call("subscribe('billing')").unwrap();
+
+        // Each call on PostgreSQL needs a transaction of its own.
+        let calls = call.repeat(if server.is_postgres() { 1 } else { 500 });
+        site.sql(&call);
+
+        std::thread::scope(|scope| {
+            let migration = scope.spawn(|| site.folder.ok(&["setup"]));
+            while !migration.is_finished() {
+                site.sql(&calls);
+            }
+        });
+    }
+}
+
+mod full_tier {
+    use super::*;
+
+    crate::support::site::on_all_servers! {
+        each_release_gets_the_routines_of_a_new_database
+        no_call_fails_while_the_routines_are_replaced
+    }
+
+    /// MySQL deletes the grants of a routine that is dropped.
+    #[test]
+    fn a_replaced_mysql_routine_keeps_its_grants() {
+        let site = Site::new(Server::MySql);
+        install_release(&site, LAST_RELEASE);
+
+        let user = postbox_testkit::unique_name("receiver");
+        site.sql(&format!("CREATE USER {user}; GRANT EXECUTE ON PROCEDURE postbox.queue_resolve TO {user}"));
+        let granted = site.sql(&format!("SHOW GRANTS FOR {user}"));
+
+        // The grant on a routine that the migration removes is no loss.
+        site.sql(&format!("GRANT EXECUTE ON PROCEDURE postbox.expect_consumers TO {user}"));
+
+        let setup = site.folder.ok(&["setup"]);
+        assert!(!setup.stderr.contains("has lost a grant"), "{}", setup.stderr);
+        assert_eq!(site.sql(&format!("SHOW GRANTS FOR {user}")), granted);
+    }
 }

@@ -128,6 +128,7 @@ fn a_long_rollback_makes_only_overtaken_events_late(server: Server) {
     let rolled_back = mail(&["shipped"]).start(&site);
     site.deliver("paid");
     site.let_events_step_aside();
+    site.wait_for_sql("SELECT state FROM postbox.queue", "aside");
     site.deliver("refunded");
     site.let_events_step_aside();
     site.deliver("shipped paid");

@@ -71,7 +71,8 @@ fn a_relay_waits_and_loses_nothing(server: Server) {
         let relay = site.folder.leading_relay();
         let line = relay.stderr.wait_for("cannot store in a consumer's queue");
         assert!(line.contains(OUTDATED) && line.contains("`postbox setup`"), "{line}");
-        assert_eq!((site.apply("billing"), relay.stdout.text()), (String::new(), String::new()), "{stream}");
+        assert_eq!(site.number("SELECT count(*) FROM postbox.queue"), 0, "{stream}");
+        assert_eq!(relay.stdout.text(), "", "{stream}");
 
         site.postbox("migrate");
         site.wait_for_queued("billing", 2);

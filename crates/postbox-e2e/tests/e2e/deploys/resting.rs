@@ -10,7 +10,6 @@ on_all_servers! {
     a_scheduled_worker_takes_all_that_rest
     a_type_without_a_handler_rests_and_still_steps_aside
     two_versions_rest_and_wake_apart
-    a_retry_keeps_the_place_of_an_event_that_has_stepped_aside
 }
 
 const RESTING: &str = "SELECT count(*) FROM postbox.queue_lane WHERE state = 'resting'";
@@ -69,7 +68,13 @@ fn a_type_without_a_handler_rests_and_still_steps_aside(server: Server) {
     // One event counts the five minutes.
     site.wait_for_sql(RESTING, "99");
     site.sql("UPDATE postbox.queue_unhandled SET since = since - INTERVAL '5' MINUTE");
-    site.wait_for_sql("SELECT count(*) FROM postbox.queue WHERE state = 'aside'", "100");
+    site.wait_for_sql("SELECT count(*) FROM postbox.queue WHERE reason = 'no_handler'", "100");
+
+    // This is how release 0.7.0 leaves them out of a retry, which would change their order.
+    assert_eq!(
+        site.number("SELECT count(*) FROM postbox.queue_event WHERE state = 'retry' AND retry_at >= '9999-01-01'"),
+        100
+    );
 
     mail(&["paid"]).run_once(&site);
     assert_eq!(site.number("SELECT count(*) FROM effect"), 100);
@@ -88,23 +93,4 @@ fn two_versions_rest_and_wake_apart(server: Server) {
         "SELECT count(*) FROM postbox.queue_lane WHERE missing_type = 'paid' AND missing_version = 3",
         "2",
     );
-}
-
-fn a_retry_keeps_the_place_of_an_event_that_has_stepped_aside(server: Server) {
-    let (site, _relay) = site_with_relay(server);
-    mail(&["placed", "paid"]).run_once(&site);
-    let worker = mail(&["placed"]).start(&site);
-    site.deliver("paid");
-    site.let_events_step_aside();
-    site.wait_for_sql("SELECT count(*) FROM postbox.queue WHERE reason = 'no_handler'", "1");
-    drop(worker);
-    site.deliver("placed");
-
-    let event_id =
-        site.folder.json(&["events", "list", "--consumer", "mail", "--state", "retry", "--json"])["event_id"].clone();
-    site.postbox(&format!("events retry {} --consumer mail --yes", event_id.as_str().unwrap()));
-    assert_eq!(site.sql("SELECT state FROM postbox.queue ORDER BY id"), [["suspect"], ["new"]]);
-
-    mail(&["placed", "paid"]).run_once(&site);
-    site.wait_for_effects("paid placed");
 }

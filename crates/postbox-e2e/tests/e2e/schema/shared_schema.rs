@@ -92,3 +92,16 @@ fn an_installation_on_mysql_drops_no_routine_of_the_application() {
         assert_eq!(site.value(&format!("CALL {routine}()")), "mine");
     }
 }
+
+#[test]
+fn an_installation_on_postgres_replaces_no_function_of_the_application() {
+    for function in ["wake()", "guard()", "complete(lease uuid)", "queue_enqueue(job text)"] {
+        let site = Site::new(Server::Postgres).env("POSTBOX__SOURCE__SCHEMA", "public");
+        site.sql(&format!("CREATE FUNCTION {function} RETURNS void LANGUAGE sql AS 'SELECT 42'"));
+
+        site.folder.run(&["setup"]).failed_with(1, &["already exists", "choose another source.schema"]);
+        let script = site.folder.ok(&["setup", "--print"]).stdout;
+        assert!(site.try_sql(&script).unwrap_err().contains("already exists"), "{function}");
+        assert_eq!(site.number("SELECT count(*) FROM pg_proc WHERE prosrc = 'SELECT 42'"), 1);
+    }
+}

@@ -55,6 +55,7 @@ pub(crate) fn install_version_1(database: &str) {
         let first = Part { steps: &part.steps[..1], ..*part };
         Site::existing(database).sql(&postbox_sources::postgres::migrate::script("postbox", &first, week).unwrap());
     }
+    Site::existing(database).sql(&older_outbox::plain_publish("postbox"));
 }
 
 /// Loads the fixture as if it had been written in this cluster and database.

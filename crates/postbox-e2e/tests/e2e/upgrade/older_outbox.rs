@@ -1,4 +1,4 @@
-//! This release on the outbox of release 0.7.0: what waits for the migration, and what the migration changes.
+//! This release on the outbox of release 0.7.0 waits for the migration.
 
 use crate::support::lease;
 use crate::support::site::{Server, Site};
@@ -12,7 +12,23 @@ pub(crate) fn released_script(schema: &str) -> String {
     let released = Part { steps: &POSTGRES[0].steps[..9], ..POSTGRES[0] };
     let week = Duration::from_secs(7 * 86_400);
 
-    postbox_sources::postgres::migrate::script(schema, &released, week).unwrap()
+    postbox_sources::postgres::migrate::script(schema, &released, week).unwrap() + &plain_publish(schema)
+}
+
+/// The older migrations lack `publish`, because a later one has replaced it. This function stands in for theirs.
+pub(super) fn plain_publish(schema: &str) -> String {
+    let newest = POSTGRES[0].steps[9].sql(schema);
+    let schema = postbox::schema::quote(schema);
+
+    let (_, rest) = newest.split_once(&format!("FUNCTION {schema}.publish(")).unwrap();
+    let (parameters, _) = rest.split_once("RETURNS").unwrap();
+    format!(
+        "CREATE FUNCTION {schema}.publish({parameters} RETURNS uuid LANGUAGE sql AS $$
+           INSERT INTO {schema}.outbox (aggregate_type, aggregate_id, event_type, payload, event_id)
+           VALUES ($1, $2, $3, $4, coalesce($7, gen_random_uuid()))
+           RETURNING event_id
+         $$;"
+    )
 }
 
 fn older_site(server: Server) -> Site {
@@ -54,24 +70,6 @@ fn a_relay_waits_for_setup(server: Server) {
     assert_eq!(held, [["bad", "first", "dead", "block"]]);
 }
 
-fn a_retention_error_moves_to_its_column(server: Server) {
-    let site = older_site(server);
-    let (columns, values) = if server.is_postgres() { ("shard", "0") } else { ("epoch, lasts", "0, 0") };
-    site.sql(&format!(
-        "INSERT INTO postbox.lease (stream, error, {columns})
-         VALUES ('full', 'retention: the disk is full', {values}), ('main', 'HTTP 503', {values})"
-    ));
-
-    site.folder.ok(&["setup"]);
-
-    let stored =
-        site.sql("SELECT coalesce(error, ''), coalesce(retention_error, '') FROM postbox.lease ORDER BY stream");
-    assert_eq!(stored, [["", "the disk is full"], ["HTTP 503", ""]]);
-
-    let shown = site.sql("SELECT last_error FROM postbox.lag ORDER BY stream");
-    assert_eq!(shown, [["retention: the disk is full"], ["HTTP 503"]]);
-}
-
 #[test]
 fn postgres_a_relay_waits_for_setup() {
     a_relay_waits_for_setup(Server::Postgres);
@@ -80,16 +78,6 @@ fn postgres_a_relay_waits_for_setup() {
 #[test]
 fn sqlite_a_relay_waits_for_setup() {
     a_relay_waits_for_setup(Server::Sqlite);
-}
-
-#[test]
-fn postgres_a_retention_error_moves_to_its_column() {
-    a_retention_error_moves_to_its_column(Server::Postgres);
-}
-
-#[test]
-fn sqlite_a_retention_error_moves_to_its_column() {
-    a_retention_error_moves_to_its_column(Server::Sqlite);
 }
 
 /// Before it migrates, the command asks the outbox whether the stream has had a sink.

@@ -27,7 +27,7 @@ fn parked_lanes_are_due(database: &Database) {
 
 fn resting_lanes_wake_for_a_new_worker(folder: &Folder, database: &Database) {
     let lanes =
-        database.sql("SELECT state, missing_type, missing_version FROM postbox.queue_lane WHERE consumer = 'resting'");
+        database.sql("SELECT state, missing_type, missing_version FROM postbox.queue_lane WHERE state = 'resting'");
     assert_eq!(lanes, [["resting", "placed", "2"]; 2]);
 
     let check = folder.run(&["check"]);

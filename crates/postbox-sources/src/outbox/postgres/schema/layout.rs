@@ -223,15 +223,15 @@ pub(crate) fn unlogged_partitions_sql(schema: &str) -> String {
     )
 }
 
-/// Selects whether the trigger `guard` should protect the outbox and does not. `check` and `repair` also work on version
-/// 1, which lacks it. The trigger is unrelated to `Layout::guard`. In `tgenabled`, 'O' and 'A' are the modes in which a
+/// Selects whether the trigger `guard` should protect the outbox and does not. `check` and `repair` also work on older
+/// versions, whose migration installs a missing trigger. The trigger is unrelated to `Layout::guard`. In `tgenabled`, 'O' and 'A' are the modes in which a
 /// trigger fires in ordinary sessions.
 pub(crate) fn guard_missing_sql(schema: &str) -> String {
     let outbox = regclass(schema, "outbox");
     let schema = quote(schema);
 
     format!(
-        "SELECT EXISTS (SELECT FROM {schema}.migration WHERE part = 'outbox' AND version = 2)
+        "SELECT EXISTS (SELECT FROM {schema}.migration WHERE part = 'outbox' AND version = 10)
            AND EXISTS (
              SELECT FROM pg_partition_tree({outbox})
              WHERE NOT EXISTS (

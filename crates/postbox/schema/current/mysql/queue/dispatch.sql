@@ -73,7 +73,7 @@ BEGIN
   SET late = '[]';
 
   SELECT c.event_types IS NOT NULL, c.revision, c.is_new OR c.may_replace IS NOT NULL OR c.regroup_from IS NOT NULL,
-    c.is_paused OR c.paused_until > utc_timestamp(6),
+    c.is_paused OR c.handler_paused_until > utc_timestamp(6),
     w.revision, w.event_types, w.started_at,
     EXISTS (SELECT 1 FROM {schema}.queue_unhandled u WHERE u.consumer = who)
   INTO has_list, present, waits, paused, known, types, started, has_unhandled
@@ -265,7 +265,7 @@ BEGIN
   CALL {schema}.queue_begin();
 
   SELECT c.is_paused
-    OR (c.paused_until > utc_timestamp(6)) IS TRUE
+    OR (c.handler_paused_until > utc_timestamp(6)) IS TRUE
     OR c.regroup_from IS NULL
     -- No lane is due. The margin covers an event that a conflict has deferred.
     AND NOT EXISTS (

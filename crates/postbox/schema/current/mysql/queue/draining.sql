@@ -74,7 +74,7 @@ awaiting: BEGIN
 
   -- A worker of release 0.7.0 would take an obstacle for success. An old name stores no declaration.
   SELECT json_contains_path(d.options, 'one', '$.order') OR c.renamed_to IS NOT NULL,
-    c.is_paused OR c.paused_until > utc_timestamp(6), c.is_subscribed,
+    c.is_paused OR c.handler_paused_until > utc_timestamp(6), c.is_subscribed,
     w.started_at, w.delivered_at, timestampdiff(SECOND, w.started_at, utc_timestamp(6))
   INTO is_asked, paused, subscribed, started, delivered, age_s
   FROM {schema}.queue_consumer c

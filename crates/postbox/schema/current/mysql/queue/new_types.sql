@@ -15,6 +15,9 @@ FROM {schema}.queue_type t
 WHERE t.event_type = type AND t.first_at > utc_timestamp(6) - INTERVAL 1 HOUR;;
 
 -- Ignores some of the kept events of a type.
+--
+-- It goes by `retry_at`, which only an event that has stepped aside has, because release 0.7.0 moves a consumer's events without
+-- their `reason`.
 CREATE PROCEDURE {schema}.queue_drop_type(who varbinary(255), type varbinary(1020))
 MODIFIES SQL DATA
 BEGIN
@@ -25,12 +28,12 @@ BEGIN
   REPLACE INTO {schema}.queue_ignored (consumer, event_id, event_type, ignored_at)
   SELECT who, e.event_id, type, utc_timestamp(6)
   FROM {schema}.queue e FORCE INDEX (queue_state)
-  WHERE e.consumer = who AND e.state = 'aside' AND NOT (e.reason <=> 'no_handler') AND CAST(e.event_type AS binary) = type
+  WHERE e.consumer = who AND e.state = 'aside' AND e.retry_at IS NULL AND CAST(e.event_type AS binary) = type
   ORDER BY e.lane, e.aggregate_seq, e.id
   LIMIT events_max;
 
   DELETE FROM {schema}.queue
-  WHERE consumer = who AND state = 'aside' AND NOT (reason <=> 'no_handler') AND CAST(event_type AS binary) = type
+  WHERE consumer = who AND state = 'aside' AND retry_at IS NULL AND CAST(event_type AS binary) = type
   ORDER BY lane, aggregate_seq, id
   LIMIT events_max;
   SET dropped = row_count();

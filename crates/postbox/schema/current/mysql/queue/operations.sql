@@ -31,7 +31,7 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE event_state varbinary(9);
   DECLARE seq bigint;
-  DECLARE raw, has_place, leased boolean DEFAULT FALSE;
+  DECLARE raw, in_lane, leased boolean DEFAULT FALSE;
   DECLARE changed int DEFAULT 1;
   DECLARE CONTINUE HANDLER FOR NOT FOUND BEGIN END;
 
@@ -45,14 +45,11 @@ BEGIN
   FROM {schema}.queue_lane l
   WHERE l.consumer = name AND l.lane = this;
 
-  -- An event that has stepped aside keeps its place until a newer one overtakes it.
-  SELECT e.state, e.is_raw, e.aggregate_seq,
-    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome <=> 'unhandled'
-  INTO event_state, raw, seq, has_place
+  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') INTO event_state, raw, seq, in_lane
   FROM {schema}.queue e
   WHERE e.consumer = name AND e.lane = this AND e.id = event;
 
-  IF event_state IS NULL OR has_place AND leased THEN
+  IF event_state IS NULL OR in_lane AND leased THEN
     -- The event is gone, or a handler may be applying it.
     SET changed = 0;
 
@@ -61,17 +58,11 @@ BEGIN
     SET state = 'discarded'
     WHERE consumer = name AND lane = this AND id = event;
 
-  ELSEIF has_place OR raw THEN
-    -- An undecodable message goes back to the receiver.
+  ELSEIF in_lane OR raw THEN
+    -- An event in its lane keeps its position. An undecodable message goes back to the receiver.
     UPDATE {schema}.queue
     SET state = IF(is_raw, 'reread', 'suspect'), reason = NULL, attempts = 0, retry_at = NULL
     WHERE consumer = name AND lane = this AND id = event;
-
-    IF event_state = 'aside' THEN
-      INSERT INTO {schema}.queue_lane (consumer, lane, head)
-      VALUES (name, this, event)
-      ON DUPLICATE KEY UPDATE head = least(head, event);
-    END IF;
 
   ELSEIF event_state = 'early' THEN
     -- The missing sequence numbers before the event are given up.
@@ -86,7 +77,7 @@ BEGIN
     CALL {schema}.queue_append(name, this, event, 'suspect');
   END IF;
 
-  IF has_place AND NOT leased THEN
+  IF in_lane AND NOT leased THEN
     CALL {schema}.queue_advance(name, this);
   END IF;
 

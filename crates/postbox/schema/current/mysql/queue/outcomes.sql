@@ -169,7 +169,7 @@ BEGIN
 
   CALL {schema}.queue_policy(lease_id, tries, backoff, backoff_max, blocks);
 
-  SELECT IF(blocks, 'dead', 'skipped'), c.event_types, c.paused_until INTO dead, listed, pause_end
+  SELECT IF(blocks, 'dead', 'skipped'), c.event_types, c.handler_paused_until INTO dead, listed, pause_end
   FROM {schema}.queue_consumer c
   WHERE c.consumer = name;
 

@@ -16,8 +16,9 @@ BEGIN
   WHERE s.id = lease_id AND s.state = 'open' AND s.outcome IS NULL;
 
   UPDATE {schema}.queue_consumer
-  SET paused_until = ends_at, pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
-  WHERE consumer = who AND (paused_until < ends_at) IS NOT FALSE;
+  SET handler_paused_until = ends_at,
+    handler_pause_reason = IF(length(reason) > 0, left(reason, 1000), 'the handler gave no reason')
+  WHERE consumer = who AND (handler_paused_until < ends_at) IS NOT FALSE;
 END;;
 
 -- For a worker in plain SQL. Like defer(), but all events of the consumer wait for `seconds`.

@@ -111,8 +111,8 @@ BEGIN
     CALL {schema}.queue_lock(who);
     CALL {schema}.queue_finish(caller, json_extract(report, '$.done'));
 
-    SELECT c.lease_ms, c.is_paused OR (c.paused_until > utc_timestamp(6)) IS TRUE,
-      IF(c.paused_until > utc_timestamp(6), c.pause_reason, NULL),
+    SELECT c.lease_ms, c.is_paused OR (c.handler_paused_until > utc_timestamp(6)) IS TRUE,
+      IF(c.handler_paused_until > utc_timestamp(6), c.handler_pause_reason, NULL),
       c.may_replace IS NOT NULL,
       w.seen_at > utc_timestamp(6) - INTERVAL 900000 MICROSECOND,
       w.id IS NULL OR w.revision <> c.revision,

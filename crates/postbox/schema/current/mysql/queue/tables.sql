@@ -47,8 +47,8 @@ CREATE TABLE {schema}.queue_consumer (
   is_backfilling boolean        NOT NULL DEFAULT FALSE,  -- it stays paused until a backfill has finished
 
   -- The pause that a handler has asked for; see pauses.sql. `is_paused` is an operator's.
-  paused_until   datetime(6),
-  pause_reason   text CHARACTER SET utf8mb4,
+  handler_paused_until datetime(6),
+  handler_pause_reason text CHARACTER SET utf8mb4,
 
   -- See order.sql.
   is_ordered     boolean        NOT NULL DEFAULT TRUE,   -- false if each event has a lane of its own
@@ -182,7 +182,7 @@ CREATE TABLE {schema}.queue (
   is_raw         boolean        NOT NULL,                -- an undecodable message, which a retry decodes again
   received_at    datetime(6)    NOT NULL,
   attempts       int            NOT NULL DEFAULT 0,      -- failures while running alone
-  retry_at       datetime(6),                            -- no worker gets it before this time
+  retry_at       datetime(6),                            -- no worker gets it before this; far off for the reason `no_handler`
   aggregate_seq  bigint,
   schema_version int            NOT NULL,
   topic          longtext       NOT NULL,

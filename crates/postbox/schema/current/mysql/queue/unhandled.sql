@@ -132,10 +132,11 @@ passing: BEGIN
     CALL {schema}.queue_note_unhandled(who, type, this, event, report IS NOT NULL OR gets_type, may_wait, steps_aside);
   END IF;
 
+  -- Without a time that never comes, the commands of release 0.7.0 would take an event that is aside for a failed one.
   UPDATE {schema}.queue
   SET state = IF(steps_aside, 'aside', 'suspect'),
     reason = IF(steps_aside, 'no_handler', NULL),
-    retry_at = utc_timestamp(6),
+    retry_at = IF(steps_aside, '9999-06-01', utc_timestamp(6)),
     last_outcome = 'unhandled',
     error = CASE
       WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'

@@ -53,12 +53,12 @@ BEGIN
   END IF;
 
   SELECT max(concat(
-    'a handler has paused consumer ', name, ' until ', date_format(c.paused_until, '%Y-%m-%dT%H:%i:%sZ'), ': ',
-    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' '), '; hint: to go on earlier, run `postbox resume ', name, '`'
+    'a handler has paused consumer ', name, ' until ', date_format(c.handler_paused_until, '%Y-%m-%dT%H:%i:%sZ'), ': ',
+    regexp_replace(c.handler_pause_reason, '[[:cntrl:]]', ' '), '; hint: to go on earlier, run `postbox resume ', name, '`'
   ))
   INTO message
   FROM {schema}.queue_consumer c
-  WHERE c.consumer = who AND c.paused_until > utc_timestamp(6);
+  WHERE c.consumer = who AND c.handler_paused_until > utc_timestamp(6);
 
   IF message IS NOT NULL THEN
     SET list = json_merge_preserve(list, json_object('code', 'paused', 'subject', '', 'text', message));

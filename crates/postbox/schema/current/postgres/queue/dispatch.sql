@@ -174,7 +174,7 @@ BEGIN
   END IF;
 
   policy := stored.policy;
-  policy.is_paused := policy.is_paused OR (policy.paused_until > now()) IS TRUE;
+  policy.is_paused := policy.is_paused OR (policy.handler_paused_until > now()) IS TRUE;
   policy.rate := coalesce(stored.rate, policy.rate);
   lease_ms := policy.lease_ms;
   seen_at := stored.seen_at;
@@ -282,7 +282,7 @@ SET enable_sort = off
 SET jit = off
 AS $body$
   SELECT c.is_paused
-    OR (c.paused_until > now()) IS TRUE
+    OR (c.handler_paused_until > now()) IS TRUE
     OR c.regroup_from IS NULL
     AND (
       SELECT l.due_at

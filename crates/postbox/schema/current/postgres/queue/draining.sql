@@ -69,7 +69,7 @@ BEGIN
 
   -- A worker of release 0.7.0 would take an obstacle for success.
   SELECT now() - w.started_at AS age, w.started_at, w.delivered_at, c.is_subscribed,
-    c.is_paused OR c.paused_until > now() AS is_paused
+    c.is_paused OR c.handler_paused_until > now() AS is_paused
   INTO own
   FROM {schema}.queue_worker w
   JOIN {schema}.queue_consumer c ON c.consumer = consumer

@@ -34,8 +34,8 @@ BEGIN
   FOREACH this IN ARRAY coalesce(lowered, '{}') LOOP
     UPDATE {schema}.queue_lane l
     SET head = heads[this],
-      state = CASE WHEN l.state = 'leased' THEN l.state ELSE 'scheduled' END,
-      due_at = CASE WHEN l.state <> 'leased' THEN now() END,
+      state = CASE WHEN l.due_at IS NULL THEN 'leased' ELSE 'scheduled' END,
+      due_at = CASE WHEN l.due_at IS NOT NULL THEN now() END,
       missing_type = NULL,
       missing_version = NULL
     WHERE l.consumer = consumer AND l.lane = lanes[this];

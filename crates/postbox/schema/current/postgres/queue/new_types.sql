@@ -31,7 +31,8 @@ BEGIN
   WHERE u.aside_at IS NULL;
 END $body$;
 
--- Ignores some of the kept events whose type is no longer new, and is still not wanted.
+-- Ignores some of the kept events whose type is no longer new, and is still not wanted. It goes by `retry_at`, which only an
+-- event that has stepped aside has, because release 0.7.0 moves a consumer's events without their `reason`.
 CREATE FUNCTION {schema}.queue_drop_kept(consumer text)
 RETURNS void
 LANGUAGE plpgsql
@@ -64,8 +65,7 @@ BEGIN
       WHERE ctid = ANY (ARRAY(
         SELECT e.ctid
         FROM {schema}.queue e
-        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this
-          AND e.reason IS DISTINCT FROM 'no_handler'
+        WHERE e.consumer = consumer AND e.state = 'aside' AND e.event_type BETWEEN this AND this AND e.retry_at IS NULL
         ORDER BY e.event_type
         LIMIT events_max
         FOR UPDATE SKIP LOCKED))

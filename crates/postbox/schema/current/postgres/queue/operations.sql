@@ -78,33 +78,26 @@ BEGIN
   WHERE r.consumer = consumer
   FOR UPDATE;
 
-  SELECT l.state = 'leased' INTO is_leased
+  SELECT l.due_at IS NULL INTO is_leased
   FROM {schema}.queue_lane l
   WHERE l.consumer = consumer AND l.lane = lane
   FOR UPDATE;
 
-  -- An event that has stepped aside keeps its place until a newer one overtakes it.
-  SELECT e.state, e.is_raw, e.aggregate_seq,
-    e.state IN ('new', 'suspect', 'dead') OR verb = 'retry' AND e.state = 'aside' AND e.last_outcome = 'unhandled' AS has_place
-  INTO event
+  SELECT e.state, e.is_raw, e.aggregate_seq, e.state IN ('new', 'suspect', 'dead') AS is_in_lane INTO event
   FROM {schema}.queue e
   WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
 
-  IF NOT FOUND OR event.has_place AND is_leased THEN
+  IF NOT FOUND OR event.is_in_lane AND is_leased THEN
     RETURN 0;
   ELSIF verb = 'discard' THEN
     UPDATE {schema}.queue e
     SET state = 'discarded'
     WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-  ELSIF event.has_place OR event.is_raw THEN
-    -- An undecodable message goes back to the receiver.
+  ELSIF event.is_in_lane OR event.is_raw THEN
+    -- An event in its lane keeps its place. An undecodable message goes back to the receiver.
     UPDATE {schema}.queue e
     SET state = CASE WHEN e.is_raw THEN 'reread' ELSE 'suspect' END, reason = NULL, attempts = 0, retry_at = NULL
     WHERE e.consumer = consumer AND e.lane = lane AND e.id = id;
-
-    IF event.state = 'aside' THEN
-      PERFORM {schema}.queue_open_lanes(consumer, ARRAY[lane], ARRAY[id]);
-    END IF;
   ELSIF event.state = 'early' THEN
     -- A retry of an early event gives up the missing numbers before it.
     changed := {schema}.queue_promote(consumer, lane, event.aggregate_seq, last_id);
@@ -117,7 +110,7 @@ BEGIN
     PERFORM {schema}.queue_append(consumer, lane, id);
   END IF;
 
-  IF event.has_place THEN
+  IF event.is_in_lane THEN
     PERFORM {schema}.queue_advance(consumer, ARRAY[lane]);
   END IF;
 

@@ -65,7 +65,7 @@ BEGIN
   touched := ARRAY(SELECT DISTINCT unnest(lanes || targets) ORDER BY 1);
 
   SELECT bool_or((
-    SELECT l.state = 'leased'
+    SELECT l.due_at IS NULL
     FROM {schema}.queue_lane l
     WHERE l.consumer = consumer AND l.lane = this
     ORDER BY l.head DESC

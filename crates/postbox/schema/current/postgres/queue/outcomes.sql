@@ -253,7 +253,7 @@ BEGIN
       UPDATE {schema}.queue_lane l
       SET due_at = lease.taken_at
       WHERE l.consumer = consumer AND l.lane = ANY (lease.lanes) AND l.due_at = now()
-        AND (SELECT c.paused_until FROM {schema}.queue_consumer c WHERE c.consumer = consumer) > lease.taken_at;
+        AND (SELECT c.handler_paused_until FROM {schema}.queue_consumer c WHERE c.consumer = consumer) > lease.taken_at;
     END LOOP;
   END IF;
 

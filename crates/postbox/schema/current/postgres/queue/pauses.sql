@@ -14,8 +14,9 @@ DECLARE
   paused  text;
 BEGIN
   UPDATE {schema}.queue_consumer c
-  SET paused_until = ends_at, pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
-  WHERE (c.paused_until < ends_at) IS NOT FALSE AND c.consumer = (
+  SET handler_paused_until = ends_at,
+    handler_pause_reason = left(coalesce(nullif(reason, ''), 'the handler gave no reason'), 1000)
+  WHERE (c.handler_paused_until < ends_at) IS NOT FALSE AND c.consumer = (
     SELECT s.consumer
     FROM {schema}.queue_lease s
     WHERE s.id = lease AND s.state = 'open')

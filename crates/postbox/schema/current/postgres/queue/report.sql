@@ -118,9 +118,9 @@ BEGIN
 
   -- A paused consumer's reply has no events, so a busy one saves this statement.
   IF events = '[]' AND served.wait_ms IS NULL THEN
-    SELECT c.pause_reason INTO paused
+    SELECT c.handler_pause_reason INTO paused
     FROM {schema}.queue_consumer c
-    WHERE c.consumer = consumer AND c.paused_until > now();
+    WHERE c.consumer = consumer AND c.handler_paused_until > now();
   END IF;
 
   -- The queue is read after the outbox, so that no event can pass between the two.

@@ -43,8 +43,8 @@ CREATE TABLE {schema}.queue_consumer (
   is_backfilling boolean NOT NULL DEFAULT false,                  -- it stays paused until a backfill has finished
 
   -- The pause that a handler has asked for; see pauses.sql. `is_paused` is an operator's.
-  paused_until   timestamptz,
-  pause_reason   text,
+  handler_paused_until timestamptz,
+  handler_pause_reason text,
 
   -- See order.sql.
   is_ordered     boolean NOT NULL DEFAULT true,                   -- false if each event has a lane of its own
@@ -175,7 +175,7 @@ CREATE TABLE {schema}.queue (
   attempts       integer     NOT NULL DEFAULT 0, -- failures while running alone
   schema_version integer     NOT NULL,
   aggregate_seq  bigint,
-  retry_at       timestamptz,                    -- no worker gets it before this time
+  retry_at       timestamptz,                    -- no worker gets it before this; far off for the reason `no_handler`
   is_raw         boolean     NOT NULL,           -- an undecodable message, which a retry decodes again
   consumer       text COLLATE "C" NOT NULL,
   state          text COLLATE "C" NOT NULL,

@@ -69,7 +69,7 @@ BEGIN
     PERFORM {schema}.queue_expire(consumer);
   END IF;
 
-  IF policy.is_paused OR policy.paused_until > now() OR {schema}.queue_is_copy() THEN
+  IF policy.is_paused OR policy.handler_paused_until > now() OR {schema}.queue_is_copy() THEN
     RETURN;
   END IF;
 

@@ -158,10 +158,11 @@ BEGIN
       consumer, event.event_type, lane, id, report IS NOT NULL OR takers.gets_type, may_wait);
   END IF;
 
+  -- Without a time that never comes, the commands of release 0.7.0 would take an event that is aside for a failed one.
   UPDATE {schema}.queue e
   SET state = CASE WHEN steps_aside THEN 'aside' ELSE 'suspect' END,
     reason = CASE WHEN steps_aside THEN 'no_handler' END,
-    retry_at = now(),
+    retry_at = CASE WHEN steps_aside THEN '9999-06-01' ELSE now() END,
     last_outcome = 'unhandled',
     error = CASE
       WHEN steps_aside THEN 'the event has stepped aside, and returns when a worker has a handler for its type'
@@ -343,9 +344,10 @@ BEGIN
       LIMIT max + 1);
 
     FOREACH this IN ARRAY lanes[:max] LOOP
+      -- IS NOT NULL would let the planner choose the index of due lanes.
       PERFORM
       FROM {schema}.queue_lane l
-      WHERE l.consumer = consumer AND l.lane = this AND l.state <> 'leased'
+      WHERE l.consumer = consumer AND l.lane = this AND num_nulls(l.due_at) = 0
       FOR UPDATE SKIP LOCKED;
 
       IF FOUND OR NOT EXISTS (

@@ -177,7 +177,8 @@ BEGIN
       END LOOP;
 
       IF runs > 0 THEN
-        INSERT INTO {schema}.queue_lease (id, consumer, lanes, firsts, lasts, worker, is_trial, is_repeat, time_limit_ms, expires_at)
+        INSERT INTO {schema}.queue_lease (
+          id, consumer, lanes, firsts, lasts, worker, is_trial, is_repeat, time_limit_ms, expires_at)
         VALUES (
           lease, policy.consumer, lanes, firsts, lasts, worker, is_trial, repeats, limit_ms,
           clock_timestamp() + policy.lease_ms * interval '1 ms');

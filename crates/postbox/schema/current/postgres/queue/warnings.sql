@@ -57,10 +57,10 @@ BEGIN
   SELECT 'paused', '', format(
     'a handler has paused consumer %1$s until %2$s: %3$s; hint: to go on earlier, run `postbox resume %1$s`',
     name,
-    to_char(c.paused_until AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
-    regexp_replace(c.pause_reason, '[[:cntrl:]]', ' ', 'g'))
+    to_char(c.handler_paused_until AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"'),
+    regexp_replace(c.handler_pause_reason, '[[:cntrl:]]', ' ', 'g'))
   FROM {schema}.queue_consumer c
-  WHERE c.consumer = consumer AND c.paused_until > now();
+  WHERE c.consumer = consumer AND c.handler_paused_until > now();
 
   FOR subject IN SELECT DISTINCT f.worker FROM {schema}.queue_frozen(consumer, '15 s') f LOOP
     code := 'frozen';

@@ -9,11 +9,11 @@ SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 SET @postbox_lock_wait = @@lock_wait_timeout, lock_wait_timeout = 2;
 
 ALTER TABLE {schema}.queue_consumer
-  ADD COLUMN paused_until datetime(6),
-  ADD COLUMN pause_reason text CHARACTER SET utf8mb4,
-  ADD COLUMN is_ordered   boolean NOT NULL DEFAULT TRUE,
-  ADD COLUMN regroup_from binary(16),
-  ADD COLUMN split_into   mediumtext CHARACTER SET utf8mb4;
+  ADD COLUMN handler_paused_until datetime(6),
+  ADD COLUMN handler_pause_reason text CHARACTER SET utf8mb4,
+  ADD COLUMN is_ordered           boolean NOT NULL DEFAULT TRUE,
+  ADD COLUMN regroup_from         binary(16),
+  ADD COLUMN split_into           mediumtext CHARACTER SET utf8mb4;
 
 ALTER TABLE {schema}.queue_worker
   ADD COLUMN delivered_at datetime(6);
@@ -69,7 +69,7 @@ DELIMITER ;;
 -- install: queue_inherit_events 0ab12b7034f0d62f
 -- install: queue_inherit_page f03ec87eb244358f
 -- install: queue_inherit_lane b709d4cd7f16bfea
--- install: queue_pause d6827fdc3f909429
+-- install: queue_pause b8ae9ac0fc16bbae
 -- install: pause_consumer 974ed49ce3e58373
 -- install: queue_choose_order 84aa3ab3578ba95d
 -- install: queue_regroup 92d3fe5b1dfa08b4
@@ -77,27 +77,26 @@ DELIMITER ;;
 -- install: queue_count_shared 90ce274b297ccc96
 -- install: queue_rename_arguments f42a1591ae7becb3
 -- install: queue_inspect_stream 8386d5dc56b649fd
--- install: queue_await_events 72c22cf3cb7be957
+-- install: queue_await_events 9c6692d4ede21775
 -- install: queue_advance ef61c063f1fea84c
 -- install: queue_apply e109e3c1ce3314aa
--- install: queue_close 44f11797b92185e1
+-- install: queue_close d3651f32f45c47ed
 -- install: queue_lease_lane fb3a213bfe1ef2af
 -- install: queue_lease_run 8fea1b8094ee415b
--- install: queue_prepare_worker ad861af7363daaf8
+-- install: queue_prepare_worker cf3ed0599b1d340d
 -- install: queue_lease_due 663d338a0fbdcad6
--- install: is_drained 715f54dde830520f
+-- install: is_drained 569ed8b1c52f1d8c
 -- install: subscribe f94af66d89aa76fd
 -- install: queue_check_option d32f75f7c4620254
 -- install: declare_consumer 9ec9364d6448680c
--- install: dispatch_leases 4410889a34647cd7
+-- install: dispatch_leases ff57c8710c7a0fa7
 -- install: fail_lease cd36d9a9d430716d
--- install: queue_resolve 12f8a30aeccd0221
+-- install: queue_resolve 5dba0d7082d3b722
 -- install: queue_wants_all 49078fccaf8f4025
 -- install: queue_types_of f96f0512bd33a326
 -- install: queue_narrow a4e81f0e2512e50c
 -- install: set_consumer 3f506d37cbbe9b50
--- install: queue_drop_type c2be9e8dc4e29886
--- install: queue_pass_over e56cd9e06b0688c5
+-- install: queue_pass_over bfe41a8e1b40e14b
 -- install: queue_mark_overtaken 89bf21eeb7a0d4e8
 -- install: queue_return_lane 3fd4470f158d8182
 -- install: queue_may_rest 19d7285c91807823
@@ -108,7 +107,7 @@ DELIMITER ;;
 -- install: queue_may_replace 35a8e0511ddf21ab
 -- install: queue_find_older 881d4e655e467d66
 -- install: queue_admit 65f93f17d190f9bb
--- install: queue_warnings 1d60ced8af48a1e9
+-- install: queue_warnings 05dad861ff22abdc
 -- install: queue_mistakes 3e16215b52162035
 
 DROP PROCEDURE IF EXISTS {schema}.queue_note_failure;;
@@ -147,7 +146,7 @@ WHERE (l.due_at IS NULL OR l.due_at > '9999-01-01') AND l.state = 'scheduled';
 -- The events had their reasons in `retry_at` and in `error`.
 UPDATE {schema}.queue_consumer c
 STRAIGHT_JOIN {schema}.queue e FORCE INDEX (queue_state) ON e.consumer = c.consumer AND e.state = 'aside'
-SET e.reason = IF(e.retry_at IS NULL, 'new_type', 'no_handler'), e.retry_at = IF(e.retry_at IS NULL, NULL, utc_timestamp(6));
+SET e.reason = IF(e.retry_at IS NULL, 'new_type', 'no_handler');
 
 UPDATE {schema}.queue_consumer c
 STRAIGHT_JOIN {schema}.queue e FORCE INDEX (queue_state) ON e.consumer = c.consumer

@@ -286,10 +286,6 @@ END $body$;
 
 ALTER TABLE {schema}.lease ADD COLUMN IF NOT EXISTS retention_error text;
 
-UPDATE {schema}.lease
-SET retention_error = ltrim(substr(error, length('retention:') + 1)), error = NULL
-WHERE error LIKE 'retention:%';
-
 CREATE OR REPLACE VIEW {schema}.lag AS
 SELECT
   l.stream,

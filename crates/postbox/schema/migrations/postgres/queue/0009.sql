@@ -65,7 +65,7 @@ COMMENT ON TABLE {schema}.queue_unhandled IS
 -- install: queue_pass_over
 -- install: queue_returning
 -- install: queue_return_lane
--- install: queue_return
+-- install: queue_return a34adc215b342517
 -- install: queue_find_aside 75df2ecc371f08a2
 -- install: queue_quote 46c9263f5abfdf74
 -- install: queue_outbox_faults

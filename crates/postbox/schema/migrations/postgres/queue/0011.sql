@@ -3,13 +3,29 @@
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
 -- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name.
 
--- Each worker's call reads this table first, so it waits here before it has locked another.
+-- Each worker's call reads queue_consumer first, so it waits there before it has locked another table. A receiver or a query may
+-- lock in another order, and a deadlock with one only ends this attempt.
+DO $body$
+BEGIN
+  FOR attempt IN 1..4 LOOP
+    BEGIN
+      LOCK TABLE {schema}.queue_consumer, {schema}.queue_worker, {schema}.queue_type, {schema}.queue_future,
+        {schema}.queue_event, {schema}.queue_counter, {schema}.queue_unhandled;
+      EXIT;
+    EXCEPTION WHEN deadlock_detected THEN
+      IF attempt = 4 THEN
+        RAISE;
+      END IF;
+    END;
+  END LOOP;
+END $body$;
+
 ALTER TABLE {schema}.queue_consumer
-  ADD COLUMN paused_until timestamptz,
-  ADD COLUMN pause_reason text,
-  ADD COLUMN is_ordered   boolean NOT NULL DEFAULT true,
-  ADD COLUMN regroup_from uuid,
-  ADD COLUMN split_into   text;
+  ADD COLUMN handler_paused_until timestamptz,
+  ADD COLUMN handler_pause_reason text,
+  ADD COLUMN is_ordered           boolean NOT NULL DEFAULT true,
+  ADD COLUMN regroup_from         uuid,
+  ADD COLUMN split_into           text;
 
 ALTER TABLE {schema}.queue_worker
   ADD COLUMN delivered_at timestamptz;
@@ -131,48 +147,46 @@ DROP FUNCTION IF EXISTS {schema}.queue_resting;
 -- install: queue_begin_inheritance b5b9f68744904cf0
 -- install: queue_inherit_events e330769e49dc105b
 -- install: queue_inherit_page a6386ccbcd0970dd
--- install: queue_pause 51375f90e357f40a
+-- install: queue_pause d36b4ee0cfbffbfa
 -- install: pause_consumer f53c9fdb9a345f9b
 -- install: queue_choose_order 7628cacbf9eae7c8
--- install: queue_regroup bcc1ab70f58011e0
+-- install: queue_regroup 0932463fecac4630
 -- install: queue_time_limit_ms 7df883103e3069c8
 -- install: queue_count_shared 3d930592a1449fa1
 -- install: queue_inspect_stream b1bdabf1bb5c70a9
--- install: queue_await_events bd4b43c3c0b916b0
--- install: queue_open_lanes 8a04f75b838d9e40
+-- install: queue_await_events 33ec5367d832f034
+-- install: queue_open_lanes e923742cf99bd7c8
 -- install: queue_store 0322056ac497701c
 -- install: queue_append 36b57728ebe57799
 -- install: queue_advance 4f529fd91612bb98
--- install: queue_record bc90f0a09f03696c
--- install: queue_close 9be30fa6d73efc82
+-- install: queue_record 6f8ad6db84683af7
+-- install: queue_close 1794b5b54843e8f4
 -- install: queue_sweep ab8909a60a9cf465
 -- install: begin_lease 2805939487222d99
 -- install: finish_lease b3f5fd4957d86262
 -- install: queue_seize 0646cee1c099520f
 -- install: end_lease 37d707582ee03f74
 -- install: check_lease ad757ff11a850cfc
--- install: take d8ee68ea371ee811
+-- install: take cf7fee57916f66e8
 -- install: complete 54b89b34014a8058
 -- install: queue_lease_heads edc13b9c678d473c
 -- install: queue_prepare_worker df182ede542b3152
 -- install: queue_lease_due 3f87c4d53adccea3
--- install: queue_serve a0335b25c128c921
--- install: is_drained b0e59449caa14eae
+-- install: queue_serve 15cd16aea5f548d9
+-- install: is_drained 26ef18012faa940b
 -- install: subscribe 050593f9c3169b18
 -- install: queue_check_option 6935cdcdee42cfd2
 -- install: declare_consumer 59a4f73389147a08
--- install: dispatch_leases 8dda94dfefad54c5
+-- install: dispatch_leases 8cc602ae584e8bd0
 -- install: queue_predict_death 0cd5a68f991afa2c
 -- install: fail_lease c402f5d1ab0d2643
--- install: queue_resolve a3a454cbe5ae54e1
+-- install: queue_resolve 4b3a5b4bee07179c
 -- install: queue_wants_all 211675b4ba1f2d0b
 -- install: queue_types_of 6332e6ce9dfe07ef
 -- install: set_consumer 040be4cc9f8c16e3
--- install: queue_drop_kept 4236dbc7f7e4080d
--- install: queue_pass_over 28fecf88a0dc75b4
+-- install: queue_pass_over f840c8ac47568614
 -- install: queue_mark_overtaken ff5df828f986be8e
 -- install: queue_return_lane dcf7a657312e28e1
--- install: queue_return a2712ee3a4a67583
 -- install: queue_may_rest 073c9d7594d926aa
 -- install: queue_resting fcb507f466c5ccee
 -- install: queue_wake ba3e6edb506b1fda
@@ -180,7 +194,7 @@ DROP FUNCTION IF EXISTS {schema}.queue_resting;
 -- install: queue_may_replace e25b9f3ecc0d3436
 -- install: queue_find_older b105b27a75fb5e1d
 -- install: queue_admit de03e79b6d6ddbd7
--- install: queue_warnings cef66a3747f44dbc
+-- install: queue_warnings 267f3fe01c8286d6
 -- install: queue_mistakes 67c4cd3b8920a39d
 
 DELETE FROM {schema}.queue_outage;
@@ -198,8 +212,7 @@ WHERE l.state = 'scheduled' AND (l.due_at IS NULL OR l.due_at > '7999-01-01');
 
 -- The events had their reasons in `retry_at` and in `error`.
 UPDATE {schema}.queue e
-SET reason = CASE WHEN e.retry_at IS NULL THEN 'new_type' ELSE 'no_handler' END,
-  retry_at = CASE WHEN e.retry_at IS NOT NULL THEN now() END
+SET reason = CASE WHEN e.retry_at IS NULL THEN 'new_type' ELSE 'no_handler' END
 WHERE e.state = 'aside';
 
 UPDATE {schema}.queue e
@@ -252,7 +265,7 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('INSERT', 'DELETE') AND p.proacl IS NOT NULL AND NOT p.prosecdef
       AND (p.proname LIKE 'queue\_%' OR p.proname IN (
         'dispatch_leases', 'begin_lease', 'finish_lease', 'end_lease', 'fail_lease', 'check_lease', 'leave_queue', 'is_drained',
-        'join_queue', 'declare_worker', 'declare_consumer', 'set_consumer', 'pause_consumer'))
+        'join_queue', 'declare_worker', 'declare_consumer', 'subscribe', 'set_consumer', 'pause_consumer'))
   LOOP
     EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;

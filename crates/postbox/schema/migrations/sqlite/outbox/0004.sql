@@ -3,10 +3,6 @@
 -- it alone.
 ALTER TABLE "postbox_lease" ADD COLUMN retention_error TEXT;
 
-UPDATE "postbox_lease"
-SET retention_error = ltrim(substr(error, length('retention:') + 1)), error = NULL
-WHERE error LIKE 'retention:%';
-
 DROP VIEW IF EXISTS "postbox_lag";
 
 CREATE VIEW "postbox_lag" AS
