@@ -128,10 +128,12 @@ impl Link {
         format!(
             "SELECT i.event_id, i.accepted_at, i.digest
              FROM {schema}.inbox i
-             LEFT JOIN {schema}.queue_ignored g ON g.consumer = {name} AND g.event_id = i.event_id
-             LEFT JOIN {schema}.queue e ON e.consumer = {name} AND e.event_id = i.event_id AND {is_own}
+             LEFT JOIN {schema}.queue_ignored g{by_key} ON g.consumer = {name} AND g.event_id = i.event_id
+             LEFT JOIN {schema}.queue e{by_event_id} ON e.consumer = {name} AND e.event_id = i.event_id AND {is_own}
              WHERE i.consumer = {name} AND g.event_id IS NULL AND e.event_id IS NULL",
             schema = self.queue.schema,
+            by_key = self.queue.dialect.force_index("PRIMARY"),
+            by_event_id = self.queue.dialect.force_index("queue_event_id"),
         )
     }
 
@@ -237,11 +239,12 @@ impl Link {
         let schema = &self.queue.schema;
         let [from, to] = [merge.from, merge.to].map(|name| self.queue.dialect.literal(name));
 
+        let by_key = self.queue.dialect.force_index("PRIMARY");
         let unreceived = |table: &str| {
             format!(
                 "(SELECT r.event_id, r.event_type
                   FROM {schema}.{table} r
-                  LEFT JOIN {schema}.inbox i ON i.consumer = {to} AND i.event_id = r.event_id
+                  LEFT JOIN {schema}.inbox i{by_key} ON i.consumer = {to} AND i.event_id = r.event_id
                   WHERE r.consumer = {from} AND i.event_id IS NULL) unreceived"
             )
         };

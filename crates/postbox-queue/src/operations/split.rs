@@ -216,11 +216,13 @@ impl Link {
         let find_event = format!(
             "{hash_joins}SELECT 1
              FROM ({applied}) i
-             LEFT JOIN {schema}.inbox other ON other.consumer = {behind} AND other.event_id = i.event_id
-             LEFT JOIN {schema}.queue e ON e.consumer = {behind} AND e.event_id = i.event_id
+             LEFT JOIN {schema}.inbox other{by_key} ON other.consumer = {behind} AND other.event_id = i.event_id
+             LEFT JOIN {schema}.queue e{by_event_id} ON e.consumer = {behind} AND e.event_id = i.event_id
              WHERE e.state <> 'discarded' AND {has_type}
                OR other.event_id IS NULL AND i.accepted_at > {since} AND {has_digest}
              LIMIT 1",
+            by_key = self.queue.dialect.force_index("PRIMARY"),
+            by_event_id = self.queue.dialect.force_index("queue_event_id"),
             hash_joins = self.hash_joins_sql(),
             applied = self.applied_sql(&queue.dialect.literal(ahead), "TRUE"),
             schema = queue.schema,
