@@ -4903,5 +4903,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, 'fea348c4ef6bf5e5', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, '29b67e859eff3ad8', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

@@ -6093,7 +6093,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '292fed0d9ce6c3b4', 10);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '2a96be519a1a6080', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

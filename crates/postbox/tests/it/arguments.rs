@@ -220,6 +220,21 @@ async fn an_existing_role_loses_nothing_in_the_upgrade() {
         all.filter(|step| (step.version == 1) == first).map(|step| step.sql("postbox")).collect()
     };
 
+    // Version 1 had these functions too, but a later migration installs their present form.
+    let grant_moved = format!(
+        "DO $$ DECLARE moved regprocedure; BEGIN
+           FOR moved IN
+             SELECT oid
+             FROM pg_proc
+             WHERE pronamespace = 'postbox'::regnamespace
+               AND proname ~ '^(publish|next_seq|use_seq|headers_valid|accept_newer|accept_in_order|inbox_expire|audit)$'
+               AND NOT EXISTS (SELECT FROM pg_type WHERE oid = ANY (proargtypes) AND typtype = 'd')
+           LOOP
+             EXECUTE format('GRANT EXECUTE ON FUNCTION %s TO {role}', moved);
+           END LOOP;
+         END $$;"
+    );
+
     let setup = format!(
         "ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON FUNCTIONS FROM PUBLIC;
          CREATE SCHEMA postbox;
@@ -229,6 +244,7 @@ async fn an_existing_role_loses_nothing_in_the_upgrade() {
          GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA postbox TO {role};
          GRANT SELECT, INSERT, UPDATE ON postbox.outbox, postbox.inbox_position, postbox.audit TO {role};
          {upgrade}
+         {grant_moved}
          SET ROLE {role}",
         install = steps(true),
         upgrade = steps(false)

@@ -27,7 +27,9 @@ fn shop() -> MariaDb {
     db.run("root", "DROP DATABASE IF EXISTS shop; DROP DATABASE IF EXISTS `post``box`; DROP USER IF EXISTS app;")
         .unwrap();
     for part in postbox::schema::MYSQL {
-        db.run("root", &part.steps[0].mysql("post`box")).unwrap();
+        // The inbox's last step installs its expiry.
+        let steps = if part.name == "inbox" { part.steps } else { &part.steps[..1] };
+        db.run("root", &String::from_iter(steps.iter().map(|step| step.mysql("post`box")))).unwrap();
     }
 
     let setup = "CREATE DATABASE shop; \

@@ -110,9 +110,7 @@ fn a_dropped_definer_is_named_and_repaired(server: Server) {
 
     let report = new.folder.check(3, &[&definer]);
     assert!(!report.contains("check the user, the password"), "{report}");
-    new.folder
-        .run(&["events", "discard", "--consumer", "billing", "--state", "pending", "--yes"])
-        .failed_with(1, &["definer", "`postbox repair`"]);
+    new.folder.run(&["consumers", "add", "mail"]).failed_with(2, &["definer"]);
     assert!(new.folder.ok(&["migrate"]).stderr.contains(&definer));
 
     // A user who could drop the functions, but not create them, drops none.

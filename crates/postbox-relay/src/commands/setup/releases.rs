@@ -79,7 +79,7 @@ const RELEASES: [Release; 6] = [
         name: "0.8",
         postgres: Versions { outbox: 10, inbox: 3, queue: 11 },
         mysql: Versions { outbox: 3, inbox: 4, queue: 9 },
-        sqlite_outbox: 3,
+        sqlite_outbox: 4,
     },
 ];
 
