@@ -131,7 +131,8 @@ mod tests {
 
     #[test]
     fn postgres_replaces_a_routine_in_place() {
-        let file = "CREATE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\nGRANT EXECUTE ON PROCEDURE {schema}.old() TO a;\n";
+        let file = "CREATE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\n\
+                    GRANT EXECUTE ON PROCEDURE {schema}.old() TO a;\n";
 
         assert_eq!(
             expand(Dialect::Postgres, &STEPS, 2, &[file]),

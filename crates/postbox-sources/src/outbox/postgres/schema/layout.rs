@@ -224,8 +224,8 @@ pub(crate) fn unlogged_partitions_sql(schema: &str) -> String {
 }
 
 /// Selects whether the trigger `guard` should protect the outbox and does not. `check` and `repair` also work on older
-/// versions, whose migration installs a missing trigger. The trigger is unrelated to `Layout::guard`. In `tgenabled`, 'O' and 'A' are the modes in which a
-/// trigger fires in ordinary sessions.
+/// versions, whose migration installs a missing trigger. The trigger is unrelated to `Layout::guard`. In `tgenabled`,
+/// 'O' and 'A' are the modes in which a trigger fires in ordinary sessions.
 pub(crate) fn guard_missing_sql(schema: &str) -> String {
     let outbox = regclass(schema, "outbox");
     let schema = quote(schema);
