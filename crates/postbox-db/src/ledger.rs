@@ -5,6 +5,8 @@
 //! migrations.
 
 use postbox::schema::{Migration, Part};
+use postbox_engine::{SourceError, SourceErrorKind};
+use std::fmt;
 
 /// One row of the `migration` table.
 pub struct Applied {
@@ -43,6 +45,36 @@ pub fn verify(applied: &[Applied], part: &Part, checksum: fn(&Migration) -> Stri
     }
     Ok(applied.last().map_or(0, |row| row.version))
 }
+
+/// An installed part that needs a migration.
+#[derive(Debug)]
+pub struct Outdated {
+    pub part: &'static str,
+    pub installed: i32,
+    pub needed: i32,
+}
+
+impl Outdated {
+    /// The error is no refusal, so that a relay or a receiver tries again. `place` names the schema or the file.
+    pub fn error(&self, place: &str) -> SourceError {
+        let message =
+            format!("{place}: {self}; hint: run `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog");
+        SourceError::new(SourceErrorKind::Unavailable, message)
+    }
+}
+
+impl fmt::Display for Outdated {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Outdated { part, installed, needed } = self;
+        match *part {
+            "table_source" | "wal_source" => write!(f, "the side tables have")?,
+            _ => write!(f, "the {part} has")?,
+        }
+        write!(f, " version {installed}, but this release of postbox needs version {needed}")
+    }
+}
+
+impl std::error::Error for Outdated {}
 
 /// The error for an installed part that has lost some of its objects.
 pub fn damaged(missing: &[String]) -> String {

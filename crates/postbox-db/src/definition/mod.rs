@@ -69,18 +69,18 @@ impl Product {
 
     /// The objects that a step adds, without those that it replaces.
     pub fn added_by(self, step: &Migration) -> Vec<Object> {
-        let mut parser = Parser::new(self);
-        parser.read_migration(step.script());
-
-        parser.finish().into_iter().filter(|object| !object.is_replacement).collect()
+        self.defined_by(step).filter(|object| !object.is_replacement).collect()
     }
 
     /// The routines that a step creates even if they exist.
     pub(crate) fn replaced_by(self, step: &Migration) -> Vec<Object> {
+        self.defined_by(step).filter(|object| object.is_replacement && object.is_routine()).collect()
+    }
+
+    fn defined_by(self, step: &Migration) -> impl Iterator<Item = Object> {
         let mut parser = Parser::new(self);
         parser.read_migration(step.script());
-
-        parser.finish().into_iter().filter(|object| object.is_replacement && object.is_routine()).collect()
+        parser.finish().into_iter()
     }
 
     /// What shows that a step has run: the columns and primary keys that it adds. Without any, it is its other keys and

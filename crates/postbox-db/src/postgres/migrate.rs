@@ -11,7 +11,7 @@ use super::{catalog, exposure, partitions, taken_names};
 use crate::admin::Migrated;
 use crate::definition::Product;
 use crate::error::refused;
-use crate::ledger::{self, Applied};
+use crate::ledger::{self, Applied, Outdated};
 use crate::names::validate_name;
 use crate::retention;
 use postbox::schema::{Migration, POSTGRES, Part, quote};
@@ -281,12 +281,7 @@ pub fn require_current(schema: &str, installed: i32) -> Result<(), SourceError> 
         return Ok(());
     }
 
-    let message = format!(
-        "schema {}: the outbox has version {installed}, but this release of postbox needs version {NEWEST}; \
-         hint: run `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog",
-        quote(schema)
-    );
-    Err(SourceError::new(SourceErrorKind::Unavailable, message))
+    Err(Outdated { part: OUTBOX.name, installed, needed: NEWEST }.error(&format!("schema {}", quote(schema))))
 }
 
 /// Rejects tables with active row-level security. Queries on them would fail anyway (`row_security = off`), but this

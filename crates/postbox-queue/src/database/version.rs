@@ -3,18 +3,10 @@
 
 use super::queue::{Queue, with_queue_hint};
 use postbox::schema::{self, Part};
+use postbox_db::internal::ledger::Outdated;
 use postbox_db::internal::sql::{Connection, Dialect};
-use postbox_engine::{SourceError, SourceErrorKind};
+use postbox_engine::SourceError;
 use std::error::Error;
-
-/// The cause of the error for a part that needs a migration.
-#[derive(Debug, thiserror::Error)]
-#[error("the {part} has version {installed}, but this release of postbox needs version {needed}")]
-struct Outdated {
-    part: &'static str,
-    installed: i32,
-    needed: i32,
-}
 
 /// Whether the error ends once the queue's schema is migrated.
 pub fn is_outdated_queue(error: &SourceError) -> bool {
@@ -41,11 +33,7 @@ impl Queue {
         }
 
         let outdated = Outdated { part, installed, needed };
-        let message = format!(
-            "schema {}: {outdated}; hint: run `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog",
-            self.schema
-        );
-        Err(SourceError::new(SourceErrorKind::Unavailable, message).caused_by(outdated))
+        Err(outdated.error(&format!("schema {}", self.schema)).caused_by(outdated))
     }
 
     /// Fails if another part in the queue's schema is installed, and needs a migration.

@@ -14,7 +14,7 @@ use postbox_db::internal::definition::{Kind, Product, lexer};
 use postbox_db::internal::postgres::migrate::upgrade_script;
 use postbox_db::internal::sql::{Connection, Dialect, Server};
 use postbox_db::internal::{ledger, refused};
-use postbox_engine::{SourceError, SourceErrorKind};
+use postbox_engine::SourceError;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -175,14 +175,7 @@ pub(crate) async fn read(connection: &Connection, table: &Table) -> Result<Insta
     Ok(Installed { known, outdated })
 }
 
-/// The error is no refusal, so that a relay tries again.
 fn needs_migration(schema: &str, part: &Part, installed: i32) -> SourceError {
-    let subject = if part.name == "outbox" { "the outbox has" } else { "the side tables have" };
-    let needed = part.steps.len();
-
-    let message = format!(
-        "schema {schema}: {subject} version {installed}, but this release of postbox needs version {needed}; hint: run \
-         `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog"
-    );
-    SourceError::new(SourceErrorKind::Unavailable, message)
+    let outdated = ledger::Outdated { part: part.name, installed, needed: part.steps.len() as i32 };
+    outdated.error(&format!("schema {schema}"))
 }

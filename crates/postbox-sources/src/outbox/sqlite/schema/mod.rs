@@ -5,11 +5,11 @@
 //! A part is a separately installed piece of the schema, such as the outbox or the inbox. It has one step per version.
 //! `schema` is the table name prefix.
 
-use crate::outbox::sqlite::connection::error::{Failure, failed, refused, unavailable};
+use crate::outbox::sqlite::connection::error::{Failure, failed, refused};
 use crate::outbox::sqlite::connection::{Database, NOW, prefixed};
 use postbox::schema::{Migration, Part, SQLITE};
 use postbox_db::internal::definition::{Catalog, Kind, Object, Product};
-use postbox_db::internal::ledger::{self, Applied};
+use postbox_db::internal::ledger::{self, Applied, Outdated};
 use postbox_engine::{SourceError, key_of};
 use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension, TransactionBehavior};
 use std::path::Path;
@@ -181,17 +181,14 @@ pub(super) fn open_any_version(path: &Path, schema: &str) -> Result<(Database, i
     }
 }
 
-/// Fails if the `installed` version of the outbox needs a migration. The error is no refusal, so that a relay waits for it.
+/// Fails if the `installed` version of the outbox needs a migration.
 pub(super) fn require_current(path: &Path, installed: i64) -> Result<(), SourceError> {
     if installed >= VERSION {
         return Ok(());
     }
 
-    Err(unavailable(format!(
-        "{}: the outbox has version {installed}, but this release of postbox needs version {VERSION}; \
-         hint: run `postbox setup`, and see \"Upgrading from 0.7.0\" in the changelog",
-        path.display()
-    )))
+    let outdated = Outdated { part: OUTBOX.name, installed: installed as i32, needed: VERSION as i32 };
+    Err(outdated.error(&path.display().to_string()))
 }
 
 /// Runs `work` with a new connection on a blocking thread. Dropping the future does not stop the work.
