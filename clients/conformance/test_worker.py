@@ -70,6 +70,10 @@ def check_order(queue, **options):
         for name in "abcde":
             last = queue.send(name, str(number))
     workers = [queue.worker(concurrency=3, batch=batch, **options) for batch in [1, 4]]
+
+    # Only a published event can be replayed.
+    listing = ["events", "list", "--stream", "main", "--state", "published", "--json", last]
+    until("the last event is published", lambda: last in postbox(queue.db.folder, *listing))
     postbox(queue.db.folder, "events", "replay", "--stream", "main", "--yes", last)
     until("the replay is dropped", lambda: queue.db.column("SELECT duplicates FROM postbox.queue_receiver") >= [1])
     until("the queue is empty", lambda: not queue.left())
