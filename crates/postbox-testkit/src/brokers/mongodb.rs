@@ -65,9 +65,10 @@ impl Mongod {
         let program = program()?.display().to_string();
 
         // By default, a transaction that waits 5 ms for a lock is aborted, which a busy machine can cause at any time.
+        // With the smallest cache, the server may refuse a transaction that writes a document of 16 MiB.
         // `enableTestCommands` lets tests inject errors with `failCommand`. The supervisor fills in `{folder}`.
         let defaults = format!(
-            "--dbpath {{folder}} --bind_ip 127.0.0.1 --port {port} --nounixsocket --wiredTigerCacheSizeGB 0.25 \
+            "--dbpath {{folder}} --bind_ip 127.0.0.1 --port {port} --nounixsocket --wiredTigerCacheSizeGB 1 \
              --setParameter diagnosticDataCollectionEnabled=false --setParameter enableTestCommands=1 \
              --setParameter maxTransactionLockRequestTimeoutMillis=10000"
         );
