@@ -56,7 +56,7 @@ pub(super) fn promotion(hosting: &mut Hosting) {
     hosting.wait_for_traffic();
 
     hosting.server.crash().unwrap();
-    sql(&standby, "SELECT pg_promote()");
+    promote(&standby);
     hosting.switch_to(standby);
 }
 
@@ -71,8 +71,14 @@ pub(super) fn restore_to_an_earlier_time(hosting: &mut Hosting) {
 /// A server that has recovered up to now, and goes on by itself on a new timeline.
 fn fork(hosting: &Hosting) -> Postgres {
     let server = hosting.server.standby(None).unwrap();
-    sql(&server, "SELECT pg_promote()");
+    promote(&server);
     server
+}
+
+/// A `pg_promote` that waits would keep its snapshot, and the rest of the recovery would cancel it as a conflict.
+fn promote(standby: &Postgres) {
+    sql(standby, "SELECT pg_promote(wait => false)");
+    until("the standby is promoted", || sql(standby, "SELECT pg_is_in_recovery()") == ["f"]);
 }
 
 /// The database has the same name and oid in the new cluster.
