@@ -297,7 +297,7 @@ fn dropped_tables_are_reported_full_tier() {
     ready(&relay);
 
     site.sql("DROP SCHEMA postbox CASCADE");
-    not_ready(&relay, "database", &["the outbox does not exist", "\"mend\":\"run `postbox migrate`"]);
+    not_ready(&relay, "database", &["the outbox does not exist", "\"mend\":\"postbox migrate\""]);
 
     site.folder.ok(&["migrate"]);
     ready(&relay);

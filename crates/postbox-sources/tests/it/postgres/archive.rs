@@ -189,7 +189,7 @@ async fn large_events_are_restored_in_small_batches_full_tier(version: PgVersion
     let act =
         Act { archive: Some(folder.path().into()), ..admin_operations::operation(Verb::Replay, Selection::default()) };
     assert_eq!(admin_operations::execute(&admin_operations::admin_of(&db.url), &act).await.events, 16);
-    let pieces = "SELECT string_agg(events::text, ' ' ORDER BY id) FROM postbox.act";
+    let pieces = "SELECT string_agg(events::text, ' ' ORDER BY id) FROM postbox.act WHERE verb = 'replay'";
     assert_eq!(db.one::<String>(pieces).await, "9 7");
 }
 
