@@ -1,6 +1,7 @@
 """The context of a handler, and the ends of a worker, in the cases that only Python has."""
 
 import asyncio
+import os
 import sys
 from contextvars import ContextVar
 from typing import Any
@@ -46,6 +47,37 @@ def test_a_handler_without_a_transaction_starts_clean_and_may_exit(queue: Queue,
 
     queue.drain(database(url), handler, events=3, without_transaction=True)
     assert (seen, queue.is_dead()[0].startswith("SystemExit: 3")) == (["none"] * 3, True)
+
+
+def test_each_async_handler_has_its_own_task_and_a_session_that_the_pool_has_reset(queue: Queue, url: str) -> None:
+    tasks = set()
+    tenants = []
+
+    async def handler(tx: Any, event: ReceivedEvent) -> None:
+        tasks.add(asyncio.current_task())
+        tenants.append(await tx.fetchval("SELECT coalesce(current_setting('app.tenant', true), '')"))
+        await tx.execute("SET app.tenant = 'acme'")
+
+    async def main() -> None:
+        async with asyncpg.create_pool(url, min_size=2, max_size=2) as pool:
+            await queue.drain(postbox.asyncpg.async_database(pool.acquire), handler, events=50)
+
+    asyncio.run(main())
+    assert (len(tasks), tenants) == (50, [""] * 50)
+
+
+@pytest.mark.filterwarnings("ignore:.*multi-threaded:DeprecationWarning")
+def test_a_forked_child_that_returns_from_the_handler_commits_nothing(queue: Queue, url: str) -> None:
+    exit_codes = []
+
+    def handler(tx: Any, event: ReceivedEvent) -> None:
+        tx.execute("INSERT INTO effect VALUES (1)")
+        if child := os.fork():
+            exit_codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+            raise RuntimeError("it failed")
+
+    queue.drain(database(url), handler)
+    assert (exit_codes, counts(queue.db)) == ([0], (0, 0))
 
 
 @pytest.mark.usefixtures("django_site")

@@ -223,6 +223,21 @@ def test_the_deadlines_of_a_handler_and_a_shutdown_can_be_turned_off(queue, url)
     assert counts(queue.db) == (1, 0)
 
 
+def test_a_handler_that_returns_after_its_timeout_commits_nothing_and_starts_no_further_lease(queue, url):
+    calls = []
+
+    def handler(tx, event):
+        calls.append(threading.current_thread())
+        tx.execute(INSERT)
+        if len(calls) == 20:  # by now, the worker takes leases ahead
+            postbox.cancellation().wait()
+
+    queue.drain(database(url), handler, events=40, timeout=timedelta(seconds=3))
+
+    assert (len(calls), counts(queue.db), "timeout" in queue.is_dead()[0]) == (40, (39, 0), True)
+    assert calls[19] not in calls[20:]
+
+
 @pytest.mark.parametrize("divisor", [1, 0], ids=["succeeds", "fails"])
 def test_a_worker_stops_during_an_outage_and_logs_what_it_could_not_store(divisor, queue, url, caplog):
     with ConnectionPool(url, min_size=2, open=True) as pool:

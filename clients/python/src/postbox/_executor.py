@@ -52,7 +52,7 @@ class Executor(ABC):
             watch.report()
 
         try:
-            return await self.execute(_render(template, schema, self.dialect, self.placeholder), values)
+            return await self.execute(render(template, schema, self.dialect, self.placeholder), values)
         except Exception as error:
             if typed := typed_error(error, part, checks_sequence):
                 raise typed from error
@@ -60,7 +60,7 @@ class Executor(ABC):
 
 
 @lru_cache(maxsize=1024)
-def _render(template: str, schema: str, dialect: Dialect, placeholder: Placeholder) -> str:
+def render(template: str, schema: str, dialect: Dialect, placeholder: Placeholder) -> str:
     numbers = count(1)
     quote = "`" if dialect == "mysql" else '"'
     escaped = schema.replace(quote, quote * 2).replace("%", "%%" if placeholder == "%s" else "%")

@@ -2,11 +2,15 @@
 
 import inspect
 import sys
+from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
 from typing import Any
+from uuid import UUID
 
-from postbox._executor import Dialect, Executor, Placeholder, Rows
+from postbox._executor import Dialect, Executor, Placeholder, Rows, render
+from postbox._sqlstate import typed_error
+from postbox._versions import private
 
 
 async def resolved(result: Any) -> Any:
@@ -39,7 +43,23 @@ class Wire(Executor):
         await self.set_autocommit(previous)
 
 
-class PsycopgWire(Wire):
+class ScriptWire(Wire):
+    """Can send several statements to PostgreSQL in one round trip, without a cursor."""
+
+    async def send(self, schema: str, template: str, value: UUID) -> None:
+        """`template` is as for `run`, with one value. A UUID is safe to write into the statement."""
+        try:
+            await self._send(render(template, schema, "postgres", "%s") % f"'{value}'")
+        except Exception as error:
+            if typed := typed_error(error, "queue", False):
+                raise typed from error
+            raise
+
+    @abstractmethod
+    async def _send(self, script: str) -> None: ...
+
+
+class PsycopgWire(ScriptWire):
     """Binds values on the client, which allows scripts and prepares nothing."""
 
     takes_scripts = True
@@ -61,6 +81,31 @@ class PsycopgWire(Wire):
             if not cursor.nextset():
                 return rows, 0
 
+    async def _send(self, script: str) -> None:
+        connection = self.connection
+        if self.is_async:
+            async with connection.lock:
+                results = await connection.wait(self._exchange(script))
+        else:
+            with connection.lock:
+                results = connection.wait(self._exchange(script))
+
+        for result in results:
+            if result.status == self._psycopg.pq.ExecStatus.FATAL_ERROR:
+                raise self._psycopg.errors.error_from_result(result, connection.info.encoding)
+
+    def _exchange(self, script: str) -> Any:
+        """Sends the script, and returns psycopg's generator for its results. A `BEGIN` that is due travels with it."""
+        connection = self.connection
+        query = script.encode("ascii" if script.isascii() else connection.info.encoding)
+
+        is_idle = connection.pgconn.transaction_status == self._psycopg.pq.TransactionStatus.IDLE
+        if is_idle and not connection.autocommit:
+            query = private("psycopg", connection, "_get_tx_start_command")() + b"; " + query
+
+        connection.pgconn.send_query(query)
+        return self._psycopg.generators.execute(connection.pgconn)
+
     async def commit_setup(self) -> None:
         await resolved(self.connection.commit())
 
@@ -73,11 +118,14 @@ class PsycopgWire(Wire):
         return previous
 
 
-class AsyncpgWire(Wire):
+class AsyncpgWire(ScriptWire):
     placeholder = "$1"
 
     async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
         return await self.connection.fetch(sql, *values), 0
+
+    async def _send(self, script: str) -> None:
+        await self.connection.execute(script)
 
 
 class DbApiWire(Wire):

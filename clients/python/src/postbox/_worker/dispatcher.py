@@ -1,4 +1,4 @@
-"""Takes leases for all of a worker's slots, starts their attempts, and sends the heartbeats."""
+"""Takes leases for all of a worker's slots, starts the slots, and sends the heartbeats."""
 
 import asyncio
 import logging
@@ -10,14 +10,14 @@ from time import monotonic
 
 from postbox._errors import PostboxError, TryLater
 from postbox._sqlstate import sqlstate
-from postbox._worker.attempt import Attempt
 from postbox._worker.failure import is_fatal
-from postbox._worker.lease import Lease
 from postbox._worker.lines import Line
 from postbox._worker.listener import Listener
+from postbox._worker.progress import Stage, Step
 from postbox._worker.queue import Reply, Request
 from postbox._worker.run import Run, log
 from postbox._worker.settings import OUTAGE_PAUSE_MAX_S, PAUSE_MIN_S
+from postbox._worker.slot import Slot
 
 _HEARTBEAT_S = 1.0
 # While the queue is missing or too old, the worker tries again and repeats its log line at these intervals.
@@ -49,11 +49,9 @@ class Dispatcher:
         self._direct_pids: deque[int] = deque(maxlen=_DIRECT_PIDS_MAX)
         # Whether leases have left `held`, and the database does not know that yet.
         self._has_dropped = False
-        # When the last call that brought leases began.
-        self._taken_at = -inf
         # The wait that the last reply has named, or 0. While the worker listens, a commit does not end that wait.
         self._quiet_s = 0.0
-        self._is_quiet = False
+        self._slots: set[Slot] = set()
         self._checked_at = -inf
         self._ended_frozen_at = -inf
         self._expiry: asyncio.TimerHandle | None = None
@@ -128,7 +126,7 @@ class Dispatcher:
         while self._is_idle():
             self._run.failure_log.tick(monotonic())
             with listener.between_statements():
-                self._is_quiet = self._quiet_s > 0
+                self._run.is_quiet = self._quiet_s > 0
                 await self._wait(self._next_call_s(self._quiet_s or self._pause_s))
             await self._dispatch(line)
 
@@ -154,20 +152,19 @@ class Dispatcher:
 
     def _is_idle(self) -> bool:
         run = self._run
-        is_needed = run.lines.waiting or (run.lines.turns and run.lines.turns.is_contended)
+        is_needed = run.lines.is_contended or bool(self._steps("connect"))
         is_worth_it = max(self._pause_s, self._quiet_s) >= _LISTEN_FROM_S
         return is_worth_it and run.held.has_room and not run.is_stopping and not is_needed
 
     def _wanted(self) -> int:
         run = self._run
-        self._has_dropped |= run.held.drop_waiting(monotonic() if self._may_start() else inf)
+        self._has_dropped |= run.held.drop_waiting(monotonic() if run.may_start() else inf)
 
         wants_none = self._has_dropped or run.is_stopping or run.pause.is_unrecorded
         return 0 if wants_none else run.held.wanted(monotonic())
 
-    def _may_start(self) -> bool:
-        """Whether the waiting leases may start. If not, the next call returns them."""
-        return not self._run.is_stopping and not self._run.pause.covers(self._taken_at)
+    def _steps(self, stage: Stage) -> dict[Slot, Step]:
+        return {slot: step for slot in self._slots if (step := slot.step) and step.stage == stage}
 
     async def _dispatch(self, line: Line) -> None:
         run = self._run
@@ -191,19 +188,19 @@ class Dispatcher:
         if reply.warnings is not None:
             self._log_new_warnings(reply.warnings)
 
-        for running in filter(None, map(run.running.get, reply.lost)):
-            lost = "transaction" if running.has_transaction else "lease"
-            running.cancel(ConnectionError(f"the handler has lost its {lost}"))
+        for slot, step in self._steps("handler").items():
+            if step.lease_id in reply.lost:
+                lost = "transaction" if slot.has_transaction else "lease"
+                slot.cancel(step, ConnectionError(f"the handler has lost its {lost}"))
 
         if reply.paused is not None:
             run.pause.see(monotonic())
         if reply.leases:
             self._pause_s = PAUSE_MIN_S
-            self._taken_at = began_at
-            run.held.add(reply.leases, monotonic())
+            run.held.add(reply.leases, began_at, monotonic())
             self._fill_slots()
 
-        if not self._may_start() and run.held.drop_waiting(inf):
+        if not run.may_start() and run.held.drop_waiting(inf):
             self._has_dropped = True
             run.woken.set()
         if reply.is_drained and not run.is_stopping:
@@ -234,15 +231,17 @@ class Dispatcher:
         slow = {}
         if now - self._checked_at >= _HEARTBEAT_S:
             self._checked_at = now
-            slow = {lease: found for lease, found in run.running.items() if now - found.started_at >= _CHECK_FROM_S}
+            handlers = self._steps("handler").items()
+            slow = {slot: step for slot, step in handlers if now - step.started_at >= _CHECK_FROM_S}
 
+        # A slot adds a lease to `done` before that lease leaves `held`, so this order of reading misses none.
         return Request(
             concurrency=run.held.concurrency,
             held=run.held.to_json(now),
             leases_max=wanted,
             done=list(run.held.done),
-            with_transaction=[lease for lease, found in slow.items() if found.has_transaction],
-            without_transaction=[lease for lease, found in slow.items() if not found.has_transaction],
+            with_transaction=[step.lease_id for slot, step in slow.items() if slot.has_transaction],
+            without_transaction=[step.lease_id for slot, step in slow.items() if not slot.has_transaction],
             until_empty=self._until_empty,
         )
 
@@ -256,27 +255,31 @@ class Dispatcher:
     def _expire(self) -> None:
         """Another worker may now take the aggregates that no transaction locks."""
         reason = "the worker's heartbeats did not arrive, so a handler without a transaction is cancelled"
-        for running in self._run.running.values():
-            if not running.has_transaction:
+        for slot, step in self._steps("handler").items():
+            if not slot.has_transaction:
                 log.warning("consumer %s: %s", self._run.settings.consumer, reason)
-                running.cancel(TryLater(timedelta(0), reason))
+                slot.cancel(step, TryLater(timedelta(0), reason))
 
     def _fill_slots(self) -> None:
         run = self._run
-        while self._may_start() and (lease := run.held.start_next(monotonic())):
-            attempt = asyncio.create_task(self._apply(lease))
-            run.attempts.add(attempt)
-            attempt.add_done_callback(run.attempts.discard)
-            attempt.add_done_callback(run.check_task)
+        while run.may_start() and (lease := run.held.start_next(monotonic())):
+            task = asyncio.create_task(self._fill(Slot(run, lease)))
+            run.slot_tasks.add(task)
+            task.add_done_callback(run.slot_tasks.discard)
+            task.add_done_callback(run.check_task)
 
-    async def _apply(self, lease: Lease) -> None:
-        attempt = Attempt(self._run, lease)
-        await attempt.apply()
+    async def _fill(self, slot: Slot) -> None:
+        run = self._run
+        self._slots.add(slot)
+        await slot.work()
+        self._slots.remove(slot)
 
-        self._run.held.finish(lease, monotonic())
+        run.held.finish(slot.attempt.lease, monotonic())
         self._fill_slots()
-        if not (attempt.has_committed and self._is_quiet):
-            self._run.woken.set()
+
+        has_committed = slot.has_transaction and slot.attempt.is_applied
+        if not (has_committed and run.is_quiet):
+            run.woken.set()
 
     def _next_call_s(self, pause_s: float) -> float:
         due_at = min(self._answered_at + _HEARTBEAT_S, self._run.held.next_return_at())
@@ -289,7 +292,7 @@ class Dispatcher:
                 await woken.wait()
 
         self._pause_s = PAUSE_MIN_S if woken.is_set() else min(self._pause_s * 2, _HEARTBEAT_S)
-        self._is_quiet = False
+        self._run.is_quiet = False
         woken.clear()
 
     def _report(self, error: Exception) -> None:

@@ -95,6 +95,12 @@ class Lines:
         return concurrency
 
     @property
+    def is_contended(self) -> bool:
+        """Whether another line needs a connection, so that none should keep its own for long. Safe in any thread."""
+        turns = self.turns
+        return self.waiting > 0 or (turns is not None and turns.is_contended)
+
+    @property
     def _is_limited(self) -> bool:
         return time.monotonic() - self._refused_at < _LIMITED_S
 
@@ -171,7 +177,8 @@ class Lines:
                     await stack.enter_async_context(self.turn())
 
                 if line.link.is_kept:
-                    await stack.enter_async_context(self._drivers.setdefault(id(line.link.driver), asyncio.Lock()))
+                    with self._as_waiting():
+                        await stack.enter_async_context(self._drivers.setdefault(id(line.link.driver), asyncio.Lock()))
 
                 self.lent += 1
                 try:
@@ -183,6 +190,14 @@ class Lines:
             finally:
                 if not is_sound:
                     await self._discard(line)
+
+    @contextmanager
+    def _as_waiting(self) -> Iterator[None]:
+        self.waiting += 1
+        try:
+            yield
+        finally:
+            self.waiting -= 1
 
     async def _connect(self, line: Line) -> None:
         may_share = self._is_scarce and not self._database._is_thread_local
@@ -225,15 +240,12 @@ class Lines:
         """The dispatcher keeps its connection for the heartbeats, unless the worker has no other."""
         deadline = time.monotonic() + limit_s
 
-        self.waiting += 1
-        try:
+        with self._as_waiting():
             while time.monotonic() < deadline:
                 spare = [other for other in self._idle() if other is not self.dispatcher or self._connections == 1]
                 if spare:
                     return await self._hand_over(spare[0], line)
                 await asyncio.sleep(PAUSE_MIN_S)
-        finally:
-            self.waiting -= 1
 
     async def _hand_over(self, idle: Line, line: Line) -> None:
         """Django's connection belongs to its thread, so it can only be closed to make room for another."""
@@ -255,8 +267,7 @@ class Lines:
         deadline = time.monotonic() + self._timeout_s
         opening = line.runner.start(line.borrowed.open())
 
-        self.waiting += 1
-        try:
+        with self._as_waiting():
             while (left_s := deadline - time.monotonic()) > 0 and not opening.cancelled():
                 await asyncio.wait([opening], timeout=min(left_s, _KEEP_WHILE_WAITING_S))
                 if opening.done() and not opening.cancelled():
@@ -264,15 +275,13 @@ class Lines:
 
                 self._is_scarce = True
                 self.release_idle()
-        finally:
-            self.waiting -= 1
         raise TimeoutError(f"no connection was available within {self._timeout_s:g} s")
 
     async def _give_back(self, line: Line) -> bool:
         if line.is_spent or line.link.is_broken:
             return False
 
-        if not line.link.is_kept:
+        if line.borrowed.is_open and not line.link.is_kept:
             with suppress(TimeoutError):  # the pool's reset went silent, which changes no outcome
                 await line.call(line.borrowed.close())
         return not line.is_spent

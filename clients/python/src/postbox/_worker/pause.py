@@ -5,20 +5,23 @@ from math import inf
 
 class Pause:
     def __init__(self) -> None:
-        # The number of this worker's handlers that have asked for a pause which the database does not know yet.
-        self._unrecorded = 0
+        # The leases whose handlers have asked for a pause which the database does not know yet.
+        self._unrecorded: set[str] = set()
         self._seen_at = -inf
 
     @property
     def is_unrecorded(self) -> bool:
-        return self._unrecorded > 0
+        return bool(self._unrecorded)
 
-    def request(self) -> None:
-        self._unrecorded += 1
+    def request(self, lease_id: str) -> None:
+        """Safe in any thread."""
+        self._unrecorded.add(lease_id)
 
-    def record(self, now: float) -> None:
-        self._unrecorded -= 1
-        self.see(now)
+    def record(self, lease_id: str, now: float) -> None:
+        """Does nothing unless this lease's handler has asked for a pause."""
+        if lease_id in self._unrecorded:
+            self.see(now)
+            self._unrecorded.remove(lease_id)
 
     def see(self, now: float) -> None:
         """Notes that the database has the pause."""

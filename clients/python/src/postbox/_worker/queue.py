@@ -15,7 +15,7 @@ from postbox._errors import NotInstalled
 from postbox._executor import Rows
 from postbox._mysql import OwnerUnknown, check_owner
 from postbox._sqlstate import lacks_routine, sqlstate
-from postbox._wire import Wire
+from postbox._wire import ScriptWire, Wire
 from postbox._worker.failure import Failure, Verdict
 from postbox._worker.lease import Lease, leases_of, named
 from postbox._worker.settings import Settings
@@ -158,7 +158,7 @@ class Queue:
     async def begin(self, link: Link[Any], lease: Lease) -> Any:
         """Returns the handler's handle."""
         tx = await link.begin()
-        await self._run(link.wire, _BEGIN[link.wire.dialect], lease.id)
+        await self._run_for(lease, link.wire, _BEGIN[link.wire.dialect])
         return tx
 
     async def commit(self, link: Link[Any], lease: Lease) -> bool:
@@ -168,10 +168,10 @@ class Queue:
 
         statements = _FINISH[link.wire.dialect] + (["COMMIT"] if link.takes_commit else [])
         with link.guard.bypassed():
-            [[is_atomic]] = await self._run(link.wire, statements, lease.id)
+            rows = await self._run_for(lease, link.wire, statements)
 
         await link.commit()
-        return bool(is_atomic)
+        return link.wire.dialect == "postgres" or bool(rows[0][0])  # PostgreSQL refuses such a commit
 
     async def probe(self, link: Link[Any]) -> bool:
         """Returns false if the handler has ended the transaction."""
@@ -186,6 +186,14 @@ class Queue:
 
     async def leave(self, wire: Wire, held: str) -> None:
         await self._call(wire, "CALL @leave_queue(?, ?, ?)", self._settings.consumer, self._worker, held)
+
+    async def _run_for(self, lease: Lease, wire: Wire, statements: list[str]) -> Rows:
+        """Runs statements whose only value is the lease. Returns rows only on MySQL."""
+        if not isinstance(wire, ScriptWire):
+            return await self._run(wire, statements, lease.id)
+
+        await wire.send(self._settings.schema, "; ".join(statements), uuid.UUID(lease.id))
+        return ()
 
     async def _call(self, wire: Wire, statement: str, *values: object) -> Rows:
         async with wire.autocommitting():

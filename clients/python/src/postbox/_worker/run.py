@@ -1,10 +1,9 @@
-"""The state that the dispatcher and the attempts of one run share."""
+"""The state that the dispatcher and the slots of one run share."""
 
 import asyncio
 import logging
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
 from math import inf
 from typing import Any
 
@@ -22,19 +21,6 @@ from postbox._worker.settings import Settings
 log = logging.getLogger("postbox")
 
 
-@dataclass(frozen=True)
-class Running:
-    """A handler whose lease the dispatcher checks."""
-
-    started_at: float
-    has_transaction: bool
-    loss: asyncio.Future[Exception]
-
-    def cancel(self, reason: Exception) -> None:
-        if not self.loss.done():
-            self.loss.set_result(reason)
-
-
 class Run:
     def __init__(self, database: Database[Any] | AsyncDatabase[Any], settings: Settings, handlers: Handlers) -> None:
         self._loop = asyncio.get_running_loop()
@@ -46,11 +32,12 @@ class Run:
         self.held = Held(settings.concurrency)
         self.pause = Pause()
         self.failure_log = FailureLog(settings.consumer)
-        self.attempts: set[asyncio.Task[None]] = set()
-        self.running: dict[str, Running] = {}
+        self.slot_tasks: set[asyncio.Task[None]] = set()
         # Until then, no other worker can take the aggregate of a lease without a transaction.
         self.safe_until = -inf
         self.woken = asyncio.Event()
+        # Whether the dispatcher is in a wait that a commit does not end.
+        self.is_quiet = False
         self.is_stopping = False
         self.stopping: asyncio.Future[None] = self._loop.create_future()
         # Resolves when the shutdown's deadline has passed.
@@ -58,6 +45,10 @@ class Run:
         self.failure: BaseException | None = None
         # The reason of the handler's pause that has ended a run until empty.
         self.pause_reason: str | None = None
+
+    def may_start(self) -> bool:
+        """Whether the waiting leases may start. If not, the dispatcher's next call returns them."""
+        return not self.is_stopping and not self.pause.covers(self.held.taken_at)
 
     def wake(self) -> None:
         """Ends the dispatcher's wait. Safe in any thread."""

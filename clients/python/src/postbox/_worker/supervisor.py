@@ -27,7 +27,7 @@ async def supervise(run: Run, until_empty: bool) -> None:
 
 
 async def _shut_down(run: Run, dispatcher: asyncio.Task[None], outlasts_cancellation: bool) -> None:
-    finished = asyncio.create_task(asyncio.wait([dispatcher, *run.attempts], timeout=run.settings.shutdown_timeout_s))
+    finished = asyncio.create_task(asyncio.wait([dispatcher, *run.slot_tasks], timeout=run.settings.shutdown_timeout_s))
 
     try:
         await asyncio.shield(finished)
@@ -43,9 +43,9 @@ async def _shut_down(run: Run, dispatcher: asyncio.Task[None], outlasts_cancella
 
 async def _abort(run: Run, dispatcher: asyncio.Task[None]) -> None:
     try:
-        await asyncio.wait([dispatcher, *run.attempts], timeout=_RECORD_MAX_S)
+        await asyncio.wait([dispatcher, *run.slot_tasks], timeout=_RECORD_MAX_S)
     finally:
-        tasks = [dispatcher, *run.attempts]
+        tasks = [dispatcher, *run.slot_tasks]
         for task in tasks:
             task.cancel()
 
