@@ -51,8 +51,8 @@ class Queue:
         head = self.added + 1
         for stored_id, commands in zip(stored_ids, scripts, strict=True):
             self.added += 1
-            payload = json.dumps(commands).encode()
-            self.db.insert("postbox.queue", **lane, **row, id=self.added, event_id=stored_id, payload=payload)
+            values = {"payload": json.dumps(commands).encode(), **row}
+            self.db.insert("postbox.queue", **lane, **values, id=self.added, event_id=stored_id)
 
         self.db.insert("postbox.queue_lane", **lane, head=head, due_at=now)
         return str(event_ids[0])

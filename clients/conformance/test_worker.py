@@ -1,6 +1,7 @@
 """Workers on the receive queue, which a real relay fills."""
 
 import json
+import random
 import signal
 import subprocess
 
@@ -41,6 +42,35 @@ def test_handlers_get_every_field_and_continue_the_trace(queue):
     typed = json.dumps({"order": "1", "total": LARGE, "note": TEXT, "added_later": True})
     queue.send("typed", typed, event_type="order.placed", schema_version=2)
     until("the typed event is applied", lambda: queue.db.effects()[3:] == [f"{LARGE}|{TEXT}"])
+
+
+@pytest.mark.parametrize("batch", [1, 10])
+def test_payloads_of_any_size_reach_their_own_handlers_unchanged(queue, batch):
+    queue.register(attempts_max=1)
+    sizes = [0, 4_096, 4_097, 1, 20_000, 5_000, 40_000]
+    payloads = {str(size): random.Random(size).randbytes(size) for size in sizes}
+    payloads |= {"compressible": b"\0\\x" * 10_000, "tombstone": None}
+    for name, payload in payloads.items():
+        queue.add(name, event_type="raw", content_type="image/png", payload=payload)
+
+    queue.worker(concurrency=4, batch=batch)
+    received = {one["aggregate_id"]: one.get("binary") for one in queue.applied(len(payloads))}
+    assert received == {name: None if payload is None else b64(payload) for name, payload in payloads.items()}
+
+
+@pytest.mark.postgres
+def test_a_handler_waits_while_its_large_payload_cannot_be_read(queue):
+    queue.register(attempts_max=1)
+    queue.db.sql("CREATE SEQUENCE reads")
+    [source] = queue.db.column("SELECT pg_get_functiondef('postbox.read_payloads'::regproc)")
+    fault = "IF nextval('public.reads') <= 2 THEN keys := replace(keys, ' 1 ', ' 2 '); END IF;"
+    queue.db.sql(source.replace("\nBEGIN\n", f"\nBEGIN\n  {fault}\n", 1))
+
+    payload = random.Random(1).randbytes(10_000)
+    queue.add("large", event_type="raw", content_type="image/png", payload=payload)
+    queue.worker()
+    assert [(one["binary"], one["attempts"]) for one in queue.applied(1)] == [(b64(payload), 0)]
+    assert queue.db.column("SELECT last_value FROM reads") == [3]
 
 
 def test_poison_blocks_only_its_aggregate_and_nothing_is_dropped(queue):
