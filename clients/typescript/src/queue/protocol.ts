@@ -1,6 +1,7 @@
 // What differs between the databases in the queue's protocol, and the values that it exchanges.
 
 import type { Message } from "../core/event.js";
+import type { MaybePromise } from "../core/maybe-async.js";
 import type { Lender } from "../session/beside.js";
 import { isTrue, type Result, type Session } from "../session/session.js";
 import type { Subscription } from "../sql/pg-pool.js";
@@ -67,7 +68,7 @@ export interface Verdict {
   isDead: boolean;
 }
 
-/** An event that `dispatch_leases` returns. PostgreSQL sends the payload as hexadecimal text. */
+/** An event that `dispatch_leases` returns. PostgreSQL sends a small payload as hexadecimal text. */
 export type LeasedRow = Record<string, unknown> & { aggregate_seq: string | null; payload: Buffer | string | null };
 
 export interface Protocol<Tx, Own extends Session<Tx> = Session<Tx>> {
@@ -89,9 +90,12 @@ export interface Protocol<Tx, Own extends Session<Tx> = Session<Tx>> {
   finish(lease: string): Statement[];
   /** Runs a routine that does not commit by itself, in a transaction of its own. */
   sendAlone(session: Own, statement: Statement): Promise<Result>;
-  leasedRows(result: Result): readonly LeasedRow[];
+  /** The size above which `dispatch_leases` leaves a payload out, on a server that can do that. */
+  readonly inlineBytesMax?: number;
+  /** Returns the events of a dispatch, each with its payload. `session` is that of the dispatch. */
+  leasedRows(result: Result, session: Own, consumer: string): MaybePromise<readonly LeasedRow[]>;
   /** Keeps the connection's settings from changing the text that `read` returns. */
-  readIntact?(session: Own, read: () => Promise<Result>): Promise<Result>;
+  readIntact?<T>(session: Own, read: () => Promise<T>): Promise<T>;
 
   /** The pool, unless the ORM hides it. */
   lender(): Lender | undefined;

@@ -94,24 +94,29 @@ export class Queue<Tx> {
   }
 
   async dispatch(report: Report): Promise<Reply> {
-    const { schema, text, integer } = this.#protocol;
-    const { consumer, name, batch } = this.#settings;
+    const { schema, text, integer, inlineBytesMax } = this.#protocol;
+    const { consumer, name, batch, statementTimeoutMs } = this.#settings;
     const json = JSON.stringify({
       done: report.done,
       with_transaction: report.withTransaction,
       without_transaction: report.withoutTransaction,
       until_empty: report.untilEmpty,
+      inline_max: inlineBytesMax,
     });
     const statement = sql`
       CALL ${schema}.dispatch_leases(${text(consumer)}, ${text(this.#worker)}, ${text(name)},
         ${integer(report.concurrency)}, ${text(JSON.stringify(report.held))}, ${integer(report.max)},
         ${integer(batch)}, ${text(json)})`;
 
-    const result = await this.#call(statement);
-    const status = JSON.parse(String(result[0]?.status)) as Status;
+    const { status, rows } = await this.#exchange(async (session) => {
+      const result = await session.send([statement]);
+      const status = JSON.parse(String(result[0]?.status)) as Status;
+
+      return { status, rows: await this.#protocol.leasedRows(result, session, consumer) };
+    }, statementTimeoutMs);
 
     return {
-      leases: toLeases(this.#protocol.leasedRows(result)),
+      leases: toLeases(rows),
       lost: status.lost,
       isDrained: status.is_drained,
       leaseMs: status.lease_ms,
@@ -180,11 +185,11 @@ export class Queue<Tx> {
   }
 
   /** Borrows a connection for `send`, which must answer within `answerMs`. */
-  #exchange(send: (session: Session<Tx>) => Promise<Result>, answerMs: number): Promise<Result> {
+  #exchange<T>(send: (session: Session<Tx>) => Promise<T>, answerMs: number): Promise<T> {
     return this.withSession(async (session) => {
       await within(this.#settings.statementTimeoutMs, session.connect(), "connection");
 
-      const read = (): Promise<Result> => send(session);
+      const read = (): Promise<T> => send(session);
       const result = await within(answerMs, this.#protocol.readIntact?.(session, read) ?? read());
       session.release();
       return result;

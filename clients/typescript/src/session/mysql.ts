@@ -71,7 +71,7 @@ export class MysqlSession implements Session<PoolConnection> {
   }
 
   /** The server replaces what a connection's character set lacks with `?`, so such a connection reads bytes. */
-  async readIntact(read: () => Promise<Result>): Promise<Result> {
+  async readIntact<T>(read: () => Promise<T>): Promise<T> {
     const charset = await this.#resultCharset();
     if (charset === "utf8mb4") return read();
 

@@ -1,7 +1,6 @@
 // postbox's statements on PostgreSQL, for every driver and ORM. Each has text parameters and one text column, `value`,
 // so that no type parser or naming plugin changes what is stored or read.
 
-import { PostboxError } from "../core/errors.js";
 import type { Row } from "../core/row.js";
 import { postgresProtocol } from "../queue/postgres.js";
 import type { Protocol } from "../queue/protocol.js";
@@ -13,7 +12,7 @@ import type { Rehearsal } from "../session/rehearsal.js";
 import type { Session } from "../session/session.js";
 import { translate, type SchemaPart } from "./failure.js";
 import type { PgPool } from "./pg-pool.js";
-import { identifier, sql, Statement } from "./statement.js";
+import { identifier, sql, Statement, valueOf } from "./statement.js";
 import type { Guard, InOrder, OutboxRow, PublishedEvent, Store } from "./store.js";
 
 export type Rows = readonly { value: string | null }[];
@@ -226,12 +225,6 @@ function availableAt(delayMs: Statement, atMs: Statement): Statement {
 
 function guardList(guard: Guard): Statement {
   return sql`${guard.consumer}::text, ${guard.aggregateType}::text, ${guard.aggregateId}::text, ${guard.seq}::bigint`;
-}
-
-/** A missing result must not pass for "duplicate" or "done". */
-function valueOf(row: Rows[number] | undefined): string {
-  if (typeof row?.value === "string") return row.value;
-  throw new PostboxError("the result of a statement lacks its column `value`; hint: let plugins pass raw results");
 }
 
 function outboxRowOf(row: Rows[number]): OutboxRow {

@@ -1,5 +1,7 @@
 // SQL with its parameters kept apart, because every ORM spells placeholders differently.
 
+import { PostboxError } from "../core/errors.js";
+
 /** Parameters are text, which no driver or ORM converts. Each belongs between two of the `parts`. */
 export class Statement {
   constructor(
@@ -47,6 +49,12 @@ export function sql(
 export function textOf(query: unknown): string {
   const { text, sql } = (query ?? {}) as { text?: unknown; sql?: unknown };
   return [query, text, sql].find((candidate) => typeof candidate === "string") ?? "";
+}
+
+/** Returns a row's text column `value`. A missing result must not pass for "duplicate", "done" or a tombstone. */
+export function valueOf(row: { value?: unknown } | undefined): string {
+  if (typeof row?.value === "string") return row.value;
+  throw new PostboxError("the result of a statement lacks its column `value`; hint: let plugins pass raw results");
 }
 
 export function identifier(name: string, quote: '"' | "`"): Statement {
