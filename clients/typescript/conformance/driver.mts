@@ -8,7 +8,7 @@ import { schemaSql } from "postbox/schema";
 import { handle, published } from "postbox/testing";
 import { ADAPTERS, postboxOf } from "./adapters.mjs";
 import { fromWire, OrderPlaced, toWire, type WireEvent } from "./events.mjs";
-import { runCall, runScript, tenants } from "./script.mjs";
+import { runCall, runCallScript, runScript, tenants } from "./script.mjs";
 import { serve } from "./server.mjs";
 
 type Texts<Name extends string> = Record<Name, string>;
@@ -30,7 +30,7 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   database: Parameters<typeof schemaSql>[0];
   part: Parameters<typeof schemaSql>[1];
   concurrency: number;
-  batch: number;
+  batch?: number;
   patience_s: number;
   timeout_s?: number;
   statement_timeout_s?: number;
@@ -43,6 +43,7 @@ interface Request extends Texts<"do" | "body" | "consumer" | "framework"> {
   until_empty?: boolean;
   middleware?: boolean;
   without_transaction?: boolean;
+  list?: "with_transaction" | "without_transaction";
 }
 
 const KINDS = {
@@ -65,10 +66,42 @@ const postbox = postboxOf(db);
 const stop = new AbortController();
 const workers: Promise<void>[] = [];
 
+function applyTyped(tx: unknown, { eventId, data }: library.BatchEvent<typeof OrderPlaced>): Promise<unknown> {
+  return db.effect(tx, eventId, `${data.total}|${data.note}`);
+}
+
+function logList(events: library.QueuedEvent[]): void {
+  console.error(`list ${events.map(({ eventId }) => eventId).join(",")};`);
+}
+
+function createListConsumer(request: Request, options: library.ConsumerOptions): library.Consumer<unknown> {
+  const consumer = postbox.consumer(request.consumer, options);
+
+  if (request.list === "without_transaction") {
+    return consumer.onBatchWithoutTransaction([OrderPlaced, "script"], async (events) => {
+      logList(events);
+
+      for (const event of events) {
+        if (event.eventType === "script") await runCallScript(event);
+        else console.error(`typed ${event.data.total};`);
+      }
+    });
+  }
+
+  return consumer.onBatch([OrderPlaced, "script"], async (tx, events) => {
+    logList(events);
+
+    for (const event of events) {
+      if (event.eventType === "script") await runScript(db, tx, event);
+      else await applyTyped(tx, event);
+    }
+  });
+}
+
 function createConsumer(name: string, options?: library.ConsumerOptions): library.Consumer<unknown> {
   return postbox
     .consumer(name, options)
-    .on(OrderPlaced, (tx, { eventId, data }) => db.effect(tx, eventId, `${data.total}|${data.note}`))
+    .on(OrderPlaced, applyTyped)
     .on("script", 1, (tx, event) => runScript(db, tx, event))
     .on("raw", 1, async (tx, event) => {
       await db.effect(tx, event.eventId, JSON.stringify({ ...toWire(event), attempts: event.attempts }));
@@ -85,7 +118,7 @@ function createConsumer(name: string, options?: library.ConsumerOptions): librar
 
 async function work(request: Request): Promise<string | undefined> {
   const toMs = (seconds: number | undefined): number | undefined => seconds && Math.round(seconds * 1000);
-  const consumer = createConsumer(request.consumer, {
+  const options = {
     concurrency: request.concurrency,
     batch: request.batch,
     ownSession: request.own_session,
@@ -95,7 +128,8 @@ async function work(request: Request): Promise<string | undefined> {
     statementTimeoutMs: toMs(request.statement_timeout_s),
     warnAfterMs: toMs(request.warn_after_s),
     shutdownTimeoutMs: toMs(request.shutdown_timeout_s),
-  });
+  };
+  const consumer = request.list ? createListConsumer(request, options) : createConsumer(request.consumer, options);
   if (request.without_transaction) consumer.onWithoutTransaction("call", 1, runCall);
 
   for (const name of request.middleware ? ["outer", "inner"] : []) {

@@ -38,7 +38,10 @@ export async function runScript<Tx>(db: Connected<Tx>, tx: Tx, event: QueuedEven
 
 export async function runCall(event: QueuedEvent): Promise<void> {
   console.error(`call ${event.eventId};`);
+  await runCallScript(event);
+}
 
+export async function runCallScript(event: QueuedEvent): Promise<void> {
   for (const command of parseJson(event.payload) as string[]) {
     const [verb = "", ...words] = command.split(" ");
 

@@ -27,5 +27,6 @@ export type { Postbox, PostboxOptions, PostgresPostbox } from "./postbox.js";
 export type { RetryPolicy } from "./queue/declaration.js";
 export type { InOrder, Position, QueuedEvent } from "./sql/store.js";
 export type { Consumer, Handler } from "./worker/consumer.js";
+export type { BatchEvent } from "./worker/list.js";
 export type { Middleware } from "./worker/middleware.js";
 export type { ConsumerOptions } from "./worker/settings.js";

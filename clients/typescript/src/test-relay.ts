@@ -2,9 +2,11 @@
 
 import { STATEMENT_TIMEOUT_MS } from "./core/deadline.js";
 import { PostboxError } from "./core/errors.js";
+import type { Events } from "./queue/protocol.js";
 import { abandon } from "./session/session.js";
-import type { OutboxRow, PublishedEvent, Store } from "./sql/store.js";
+import type { OutboxRow, PublishedEvent, QueuedEvent, Store } from "./sql/store.js";
 import type { Consumer } from "./worker/consumer.js";
+import { batchOf } from "./worker/settings.js";
 import { tryGuarded, tryHandler } from "./worker/trial.js";
 
 /** Ends a drain whose handlers publish in a cycle. */
@@ -15,6 +17,9 @@ interface Progress {
   dueAtMs: number;
   isDelivered: boolean;
 }
+
+/** For each event id, the number of failed attempts until the event is applied. */
+type Inbox = Map<string, number | "applied">;
 
 /**
  * Runs the events that a test publishes through the middleware and handlers of consumers. The role needs `SELECT` on
@@ -28,8 +33,7 @@ interface Progress {
 export class TestRelay<Tx> {
   readonly #store: Store<Tx>;
   readonly #tx: Tx | undefined;
-  /** For each consumer and event id, the number of failed attempts until the event is applied. */
-  readonly #inboxes: Map<Consumer<Tx>, Map<string, number | "applied">>;
+  readonly #inboxes: Map<Consumer<Tx>, Inbox>;
   readonly #progress = new Map<string, Progress>();
   #startId = "0";
   #nowMs = 0;
@@ -40,7 +44,7 @@ export class TestRelay<Tx> {
 
     this.#store = first.store;
     this.#tx = tx;
-    this.#inboxes = new Map(consumers.map((consumer) => [consumer, new Map<string, number | "applied">()]));
+    this.#inboxes = new Map(consumers.map((consumer): [Consumer<Tx>, Inbox] => [consumer, new Map()]));
   }
 
   /**
@@ -55,7 +59,7 @@ export class TestRelay<Tx> {
 
   /**
    * Runs each new event through each consumer that handles its type, until the handlers publish no more. Returns the
-   * events in order.
+   * events in order. A handler that takes a list gets the due events together, up to its `batch`.
    *
    * @throws What a handler throws. Its writes are undone, and the next call tries again.
    */
@@ -65,17 +69,21 @@ export class TestRelay<Tx> {
 
     for (;;) {
       const rows = await this.#read(afterId);
-      if (rows.length === 0) return events;
+      const last = rows.at(-1);
+      if (!last) return events;
 
-      for (const { id, event, createdAt, progress } of rows) {
-        afterId = id;
-        if (progress.isDelivered || progress.dueAtMs > this.#nowMs) continue;
+      afterId = last.id;
+      const due = rows.filter(({ progress }) => !progress.isDelivered && progress.dueAtMs <= this.#nowMs);
 
+      for (const [index, { event, progress }] of due.entries()) {
         if (events.length === EVENTS_MAX) {
           throw new PostboxError(`more than ${EVENTS_MAX} events; hint: look for a cycle with ${event.eventType}`);
         }
 
-        await this.#deliver(event, createdAt);
+        for (const [consumer, inbox] of this.#inboxes) {
+          if (isPending(consumer, inbox, event)) await this.#deliver(consumer, inbox, due.slice(index));
+        }
+
         progress.isDelivered = true;
         events.push(event);
       }
@@ -100,22 +108,30 @@ export class TestRelay<Tx> {
     });
   }
 
-  async #deliver({ destination, ...message }: PublishedEvent, publishedAt: Date): Promise<void> {
-    for (const [consumer, inbox] of this.#inboxes) {
-      const attempts = inbox.get(message.eventId) ?? 0;
-      if (attempts === "applied" || !consumer.handlers.takesType(message)) continue;
+  /** Makes one handler call, for the first of the rows. A list also takes the pending events of the further rows. */
+  async #deliver(consumer: Consumer<Tx>, inbox: Inbox, rows: OutboxRow[]): Promise<void> {
+    const { handlers, settings } = consumer;
+    const lengthMax = handlers.takesList ? batchOf(settings, true) : 1;
+    const taken = new Map<string, QueuedEvent>();
 
-      const topic = destination ?? message.aggregateType;
-      const event = { ...message, topic, attempts, publishedAt, isBackfill: false };
-      inbox.set(event.eventId, attempts + 1);
+    for (const row of rows) {
+      const { eventId } = row.event;
+      if (taken.has(eventId) || !isPending(consumer, inbox, row.event)) continue;
 
-      if (consumer.handlers.needsTransaction(event)) {
-        await this.#inTransaction(consumer.store, (tx) => tryGuarded(consumer, tx, event));
-      } else {
-        await tryHandler(consumer, event);
-      }
-      inbox.set(event.eventId, "applied");
+      const attempts = Number(inbox.get(eventId) ?? 0);
+      inbox.set(eventId, attempts + 1);
+      taken.set(eventId, toQueued(row, attempts));
+      if (taken.size === lengthMax) break;
     }
+
+    const events = [...taken.values()] as Events;
+    if (handlers.needsTransaction(events[0])) {
+      await this.#inTransaction(consumer.store, (tx) => tryGuarded(consumer, tx, events));
+    } else {
+      await tryHandler(consumer, events);
+    }
+
+    for (const eventId of taken.keys()) inbox.set(eventId, "applied");
   }
 
   async #inTransaction<T>(store: Store<Tx>, work: (tx: Tx) => Promise<T>): Promise<T> {
@@ -133,4 +149,14 @@ export class TestRelay<Tx> {
       throw error;
     }
   }
+}
+
+function isPending<Tx>(consumer: Consumer<Tx>, inbox: Inbox, event: PublishedEvent): boolean {
+  return inbox.get(event.eventId) !== "applied" && consumer.handlers.takesType(event);
+}
+
+function toQueued({ event, createdAt }: OutboxRow, attempts: number): QueuedEvent {
+  const { destination, ...message } = event;
+  const topic = destination ?? message.aggregateType;
+  return { ...message, topic, attempts, publishedAt: createdAt, isBackfill: false };
 }

@@ -18,7 +18,8 @@ export function published<Tx>(postbox: PostgresPostbox<Tx>, tx: NoInfer<Tx>): Pr
 
 /**
  * Runs the middleware and the handler with your `tx`, which may be a mock, as if the event had been received. It throws
- * what the handler throws. It ignores a type that the consumer has no handler for.
+ * what the handler throws. It ignores a type that the consumer has no handler for. A handler that takes a list gets a
+ * list of one.
  *
  * In a real transaction, it undoes a failed handler's writes, and refuses what production refuses.
  */
@@ -44,5 +45,5 @@ export async function handle<Tx>(consumer: Consumer<Tx>, tx: NoInfer<Tx>, event:
   if (!handlers.takesType(queued)) return;
 
   const canGuard = handlers.needsTransaction(queued) && store.isTransaction(tx);
-  await (canGuard ? tryGuarded(consumer, tx, queued) : tryHandler(consumer, queued, tx));
+  await (canGuard ? tryGuarded(consumer, tx, [queued]) : tryHandler(consumer, [queued], tx));
 }

@@ -6,7 +6,7 @@ import type { NodePgDatabase } from "drizzle-orm/node-postgres";
 import type { Knex } from "knex";
 import type { Kysely } from "kysely";
 import type { ClientBase, Pool } from "pg";
-import { type Consumer, defineEvent, type Message } from "postbox";
+import { type BatchEvent, type Consumer, defineEvent, type Message } from "postbox";
 import * as drizzle from "postbox/drizzle";
 import * as knex from "postbox/knex";
 import * as kysely from "postbox/kysely";
@@ -36,6 +36,33 @@ export async function events(pool: Pool, message: Message): Promise<void> {
   consumer.on(OrderPlaced, (tx, received) => tx.query("SELECT $1", [received.data.total]));
   // @ts-expect-error A handler must return its work, or the transaction would commit before it.
   consumer.on(OrderPlaced, (tx) => void tx.query("SELECT"));
+}
+
+const OrderPaid = defineEvent({
+  eventType: "order.paid",
+  aggregateType: "order",
+  aggregateId: (payment) => payment.id,
+  schema: z.object({ id: z.bigint(), amount: z.number() }),
+});
+
+export function lists(consumer: Consumer<ClientBase>, names: string[]): void {
+  function describe(one: BatchEvent<typeof OrderPlaced | typeof OrderPaid | "cart.emptied">): string {
+    if (one.eventType === "order.placed") return one.data.note;
+    if (one.eventType === "order.paid") return one.data.amount.toFixed(2);
+
+    // @ts-expect-error A type that is given as a string has no data.
+    return String(one.data);
+  }
+
+  consumer.onBatch([OrderPlaced, OrderPaid, "cart.emptied"], (tx, list) => tx.query("SELECT $1", [list.map(describe)]));
+  consumer.onBatchWithoutTransaction([OrderPlaced, OrderPaid], (list) => Promise.resolve(list[0]?.data.id));
+  consumer.onBatchWithoutTransaction(names, (list) => Promise.resolve(list[0]?.payload));
+  // @ts-expect-error Only one of the two types has this field.
+  consumer.onBatchWithoutTransaction([OrderPlaced, OrderPaid], (list) => Promise.resolve(list[0]?.data.amount));
+  // @ts-expect-error The list has no such type.
+  consumer.onBatchWithoutTransaction([OrderPlaced], (list) => Promise.resolve(list[0]?.eventType === "order.paid"));
+  // @ts-expect-error A handler must return its work, or the transaction would commit before it.
+  consumer.onBatch([OrderPlaced], (tx) => void tx.query("SELECT"));
 }
 
 export function consumers(pool: Pool): Consumer<ClientBase> {

@@ -105,34 +105,41 @@ function activeTrace(): Record<string, string> | undefined {
   return tracestate ? { traceparent, tracestate } : { traceparent };
 }
 
-/** Runs a handler in the event's trace and with its correlation id, whatever is active around the worker. */
+/** Runs a handler in the trace and with the correlation id of `headers`, whatever is active around the worker. */
 export function continueContext(
-  event: Message,
+  headers: Message["headers"],
   attempt: Pick<Scope, "call" | "cancellation" | "writeGuard">,
   handle: () => Promise<void>,
 ): Promise<void> {
-  // Another producer's header may have a line break, which must not make the handler's own events invalid.
-  const header = (name: string): string | undefined => event.headers[name]?.replace(/[\r\n\0]/g, " ");
-  const [traceparent] = TRACEPARENT.exec(header("traceparent") ?? "") ?? [];
-  const tracestate = header("tracestate");
-  const trace = traceparent ? { traceparent, ...(tracestate && { tracestate }) } : {};
-  const scope = { correlationId: header("correlation_id"), trace, ...attempt };
+  const scope = { correlationId: oneLine(headers.correlation_id), trace: traceOf(headers), ...attempt };
 
   // `enterWith` changes the current resource, which must not be one that the worker or a later handler uses.
   return new AsyncResource("postbox.handler").runInAsyncScope(() => scopes.run(scope, handle));
 }
 
+/** Returns an event's trace headers, if they are valid. */
+function traceOf(headers: Message["headers"]): Record<string, string> {
+  const [traceparent] = TRACEPARENT.exec(oneLine(headers.traceparent) ?? "") ?? [];
+  const tracestate = oneLine(headers.tracestate);
+  return traceparent ? { traceparent, ...(tracestate && { tracestate }) } : {};
+}
+
+/** Another producer's header may have a line break, which must not make the handler's own events invalid. */
+function oneLine(header: string | undefined): string | undefined {
+  return header?.replace(/[\r\n\0]/g, " ");
+}
+
 /**
- * Returns the trace of the event that is being handled.
+ * Returns the span that has published an event.
  *
  * @internal
  */
-export function remoteContext(api: typeof OpenTelemetry): OpenTelemetry.Context {
-  const { traceparent = "", tracestate } = scopes.getStore()?.trace ?? {};
+export function remoteSpan(api: typeof OpenTelemetry, event: Message): OpenTelemetry.SpanContext | undefined {
+  const { traceparent = "", tracestate } = traceOf(event.headers);
   const [, traceId, spanId, flags = ""] = traceparent.split("-");
-  if (!traceId || !spanId) return api.ROOT_CONTEXT;
+  if (!traceId || !spanId) return undefined;
 
-  const remote = { traceId, spanId, traceFlags: parseInt(flags, 16), isRemote: true };
   // eslint-disable-next-line @typescript-eslint/no-deprecated -- its replacement is in the SDK, which is not a peer
-  return api.trace.setSpanContext(api.ROOT_CONTEXT, { ...remote, traceState: api.createTraceState(tracestate) });
+  const traceState = api.createTraceState(tracestate);
+  return { traceId, spanId, traceFlags: parseInt(flags, 16), isRemote: true, traceState };
 }

@@ -81,9 +81,9 @@ export interface Message {
 }
 
 /** An event type that producers and consumers share. {@link defineEvent} creates it. */
-export interface EventDefinition<Input = unknown, Data = unknown> {
+export interface EventDefinition<Input = unknown, Data = unknown, Type extends string = string> {
   /** The event type, such as `order.placed`. */
-  readonly eventType: string;
+  readonly eventType: Type;
   /** The aggregate type, such as `order`. */
   readonly aggregateType: string;
   /** The version of the payload's schema. */
@@ -113,9 +113,9 @@ export interface EventDefinition<Input = unknown, Data = unknown> {
  *   schema: z.object({ id: z.bigint(), total: z.bigint() }),
  * });
  */
-export function defineEvent<Input, Data>(settings: {
+export function defineEvent<Input, Data, Type extends string = string>(settings: {
   /** What happened, such as `order.placed`. */
-  eventType: string;
+  eventType: Type;
   /** The kind of entity that changed, such as `order`. */
   aggregateType: string;
   /** Returns the id of that entity. */
@@ -124,9 +124,9 @@ export function defineEvent<Input, Data>(settings: {
   schema: StandardSchema<Input, Data>;
   /** The version of the schema. The default is 1. */
   schemaVersion?: number;
-}): EventDefinition<Input, Data> {
+}): EventDefinition<Input, Data, Type> {
   const { eventType, schema, schemaVersion = 1 } = settings;
-  const definition: EventDefinition<Input, Data> = {
+  const definition: EventDefinition<Input, Data, Type> = {
     ...settings,
     schemaVersion,
     create: (data, options) => ({ ...options, definition, data }),

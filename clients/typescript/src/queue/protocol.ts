@@ -8,10 +8,12 @@ import type { Subscription } from "../sql/pg-pool.js";
 import type { Statement } from "../sql/statement.js";
 import type { QueuedEvent } from "../sql/store.js";
 
+export type Events = [QueuedEvent, ...QueuedEvent[]];
+
 /** The events of one transaction. */
 export interface Lease {
   id: string;
-  events: [QueuedEvent, ...QueuedEvent[]];
+  events: Events;
   /** The events that a rebuild delivers again. They repeat only the handler's own writes. */
   repeats: Set<QueuedEvent>;
 }

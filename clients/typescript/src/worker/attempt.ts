@@ -3,18 +3,19 @@
 import { setTimeout as delay } from "node:timers/promises";
 import { PostboxError } from "../core/errors.js";
 import { classOf } from "../core/thrown.js";
-import type { Lease } from "../queue/protocol.js";
+import type { Events, Lease } from "../queue/protocol.js";
 import type { Lifetime } from "../session/lifetime.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, type Session } from "../session/session.js";
 import { describe, framesOf, sqlstate, translate } from "../sql/failure.js";
-import type { QueuedEvent } from "../sql/store.js";
 import type { Held, Settled } from "./held.js";
 import { asksForPause, endingOf, type Failure, isFatal } from "./outcome.js";
 import { PAUSE_MS_MIN, RECONNECT_MS_MAX, type Run } from "./run.js";
 import { shutdownReason } from "./watchdog.js";
 
 type Handled =
-  { state: "returned" } | { state: "failed"; error: unknown; eventId: string } | { state: "cancelled"; error: unknown };
+  | { state: "returned" }
+  | { state: "failed"; error: unknown; eventId: string | undefined }
+  | { state: "cancelled"; error: unknown };
 
 export class Attempt<Tx> {
   readonly #run: Run<Tx>;
@@ -22,14 +23,17 @@ export class Attempt<Tx> {
   readonly #lease: Lease;
   readonly #hasTransaction: boolean;
   readonly #cancellation = new AbortController();
-  /** The event whose handler started last. */
-  #event: QueuedEvent | undefined;
+  /** The events of each handler call. */
+  readonly #calls: Events[];
+  /** The call that started last. */
+  #call: Events | undefined;
 
   constructor(run: Run<Tx>, held: Held, lease: Lease) {
     this.#run = run;
     this.#held = held;
     this.#lease = lease;
     this.#hasTransaction = run.handlers.needsTransaction(lease.events[0]);
+    this.#calls = run.handlers.callsOf(lease);
   }
 
   /**
@@ -52,8 +56,7 @@ export class Attempt<Tx> {
   }
 
   async #applyWithoutTransaction(): Promise<Failure | undefined> {
-    // No rebuild can undo an external call, so a repeat does not make the call again.
-    if (this.#lease.repeats.has(this.#lease.events[0])) return undefined;
+    if (this.#calls.length === 0) return undefined;
 
     if (!this.#run.watchdog.areLeasesSafe) {
       return { error: new PostboxError("no heartbeat has renewed the lease"), transaction: "not begun" };
@@ -118,17 +121,20 @@ export class Attempt<Tx> {
   async #handleAll(tx?: Tx, lifetime?: Lifetime): Promise<Handled> {
     const { handlers, inStartContext } = this.#run;
 
-    for (const event of this.#lease.events) {
+    for (const events of this.#calls) {
       if (lifetime?.isOver || lifetime?.failure) break;
 
-      this.#event = event;
-      if (lifetime) lifetime.isRepeat = this.#lease.repeats.has(event);
+      const [first] = events;
+      this.#call = events;
+      if (lifetime) lifetime.isRepeat = this.#lease.repeats.has(first);
 
       try {
-        await inStartContext(() => handlers.run(event, this.#cancellation, tx, lifetime));
+        await inStartContext(() => handlers.run(events, this.#cancellation, tx, lifetime));
       } catch (error) {
         if (asksForPause(error) && !this.#cancellation.signal.aborted) this.#held.pauseFor(this.#lease);
-        return { state: "failed", error, eventId: event.eventId };
+
+        // A list's request for a delay names no event, so all of its events wait.
+        return { state: "failed", error, eventId: handlers.takesList ? undefined : first.eventId };
       }
     }
     return { state: "returned" };
@@ -179,14 +185,14 @@ export class Attempt<Tx> {
       try {
         const { outcome, note, isDead } = await run.queue.fail(this.#lease, ending);
         const isNews = mayLog && (outcome !== "deferred" || Boolean(note) || isDead);
-        if (isNews) run.report(failure.error, this.#event);
+        if (isNews) run.report(failure.error, this.#call?.[0]);
         if (note) this.#warn(note);
 
         if (isNews || isDead) this.#log(failure, isDead);
         return "recorded";
       } catch (error) {
         if (mayLog) {
-          run.report(failure.error, this.#event);
+          run.report(failure.error, this.#call?.[0]);
           this.#log(failure, false);
         }
         mayLog = false;
@@ -209,8 +215,10 @@ export class Attempt<Tx> {
     if (hasErrorHook && !isDead) return;
 
     const caution = transaction === "ended" ? "the handler ended its own transaction, so check its writes: " : "";
+    const events = this.#call ?? this.#lease.events;
     const entry = {
-      event: this.#event ?? this.#lease.events[0],
+      event: events[0],
+      listLength: this.#run.handlers.takesList ? events.length : undefined,
       errorClass: classOf(error),
       message: caution + (hasErrorHook ? "see onError" : describe(error)),
       frames: hasErrorHook ? [] : framesOf(error),
@@ -220,6 +228,7 @@ export class Attempt<Tx> {
   }
 
   readonly #warn = (message: string): void => {
-    this.#run.warn(message, this.#event);
+    const list = this.#call && this.#run.handlers.takesList ? `first in a list of ${this.#call.length}: ` : "";
+    this.#run.warn(list + message, this.#call?.[0]);
   };
 }

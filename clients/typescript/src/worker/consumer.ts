@@ -3,7 +3,8 @@
 import type { EventDefinition } from "../core/event.js";
 import type { QueuedEvent, Store } from "../sql/store.js";
 import { Dispatcher, type Until } from "./dispatcher.js";
-import { Handlers, type Registration, type Route } from "./handlers.js";
+import { Handlers, type Registration } from "./handlers.js";
+import { type BatchEvent, type BatchType, decodeList, type Route, routeOf } from "./list.js";
 import type { Middleware } from "./middleware.js";
 import { Run } from "./run.js";
 import { type ConsumerOptions, type Settings, toSettings } from "./settings.js";
@@ -76,7 +77,7 @@ export class Consumer<Tx> {
       );
     }
     const [eventType, schemaVersion, handler] = args;
-    return this.#add({ eventType, schemaVersion }, { hasTransaction: true, handler });
+    return this.#add({ eventType, schemaVersion }, withTransaction(handler));
   }
 
   /**
@@ -106,7 +107,40 @@ export class Consumer<Tx> {
     }
 
     const [eventType, schemaVersion, handler] = args;
-    return this.#add({ eventType, schemaVersion }, { hasTransaction: false, handler: (_, event) => handler(event) });
+    return this.#add({ eventType, schemaVersion }, withoutTransaction(handler));
+  }
+
+  /**
+   * Registers the consumer's only handler, which takes a list of up to `batch` events, or 100 by default. Each
+   * aggregate's events are in order. If the handler fails, each event comes again in a list of its own.
+   *
+   * @param types Defined events, or names of event types. A name stands for schema version 1 with any payload.
+   * @throws TypeError if the consumer has another handler or middleware, or if a type is named twice.
+   * @example
+   * consumer.onBatch([OrderPlaced], async (tx, events) => {
+   *   const ids = events.map(({ data }) => data.id);
+   *   await tx.query("INSERT INTO invoices (order_id) SELECT unnest($1::bigint[])", [ids]);
+   * });
+   */
+  onBatch<const Types extends readonly BatchType[]>(
+    types: Types,
+    handler: Handler<Tx, BatchEvent<Types[number]>[]>,
+  ): this {
+    return this.#addList<Types[number]>(types, true, handler);
+  }
+
+  /**
+   * Registers a handler like that of {@link onBatch}, which holds no connection. After a failure or a crash, the calls
+   * for the whole list are repeated, so use it only for a bulk call that is idempotent.
+   *
+   * @example
+   * consumer.onBatchWithoutTransaction([OrderPlaced], (events) => index.upsert(events.map(({ data }) => data)));
+   */
+  onBatchWithoutTransaction<const Types extends readonly BatchType[]>(
+    types: Types,
+    handler: HandlerWithoutTransaction<BatchEvent<Types[number]>[]>,
+  ): this {
+    return this.#addList<Types[number]>(types, false, (_, events) => handler(events));
   }
 
   /**
@@ -114,12 +148,12 @@ export class Consumer<Tx> {
    * an unknown version of a type that has a handler.
    */
   fallback(handler: Handler<Tx>): this {
-    return this.#add("fallback", { hasTransaction: true, handler });
+    return this.#add("fallback", withTransaction(handler));
   }
 
   /** Registers a fallback that runs as the handlers of {@link onWithoutTransaction} do. */
   fallbackWithoutTransaction(handler: HandlerWithoutTransaction): this {
-    return this.#add("fallback", { hasTransaction: false, handler: (_, event) => handler(event) });
+    return this.#add("fallback", withoutTransaction(handler));
   }
 
   /**
@@ -187,16 +221,34 @@ export class Consumer<Tx> {
   }
 
   #add(route: Route | "fallback", registration: Registration<Tx>): this {
-    const { batch } = this.settings;
-    if (this.#activeRuns > 0) {
-      throw new TypeError("the consumer has already declared its event types; hint: add all handlers before run()");
-    }
+    const { batch = 1 } = this.settings;
+    this.#checkNotRunning();
+
     if (batch > 1 && !registration.hasTransaction) {
       throw new TypeError(`a handler without a transaction cannot run in a batch of ${batch}; hint: remove \`batch\``);
     }
 
     this.handlers.add(route, registration);
     return this;
+  }
+
+  #addList<Type extends BatchType>(
+    types: readonly Type[],
+    hasTransaction: boolean,
+    handler: Handler<Tx, BatchEvent<Type>[]>,
+  ): this {
+    this.#checkNotRunning();
+
+    this.handlers.addList(types.map(routeOf), {
+      hasTransaction,
+      handler: async (tx, events) => handler(tx, await decodeList(types, events)),
+    });
+    return this;
+  }
+
+  #checkNotRunning(): void {
+    if (this.#activeRuns === 0) return;
+    throw new TypeError("the consumer has already declared its event types; hint: add all handlers before run()");
   }
 
   #checkPool(run: Run<Tx>): void {
@@ -208,4 +260,12 @@ export class Consumer<Tx> {
       run.warn("the pool's size is 1, so heartbeats wait for handlers; hint: allow 2 connections or more");
     }
   }
+}
+
+function withTransaction<Tx>(handler: Handler<Tx>): Registration<Tx> {
+  return { hasTransaction: true, handler: (tx, [event]) => handler(tx, event) };
+}
+
+function withoutTransaction(handler: HandlerWithoutTransaction): Registration<unknown> {
+  return { hasTransaction: false, handler: (_, [event]) => handler(event) };
 }

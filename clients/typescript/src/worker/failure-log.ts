@@ -11,6 +11,8 @@ const TEXT_CHARS_MAX = 1_000;
 
 export interface Entry {
   event: { eventId: string; eventType: string; aggregateType: string; aggregateId: string; attempts: number };
+  /** Set if the handler takes a list, of which `event` is the first. */
+  listLength?: number | undefined;
   errorClass: string;
   message: string;
   frames: string[];
@@ -49,7 +51,8 @@ export class FailureLog {
     const aggregate = oneLine(`${event.aggregateType}/${event.aggregateId}`);
     const subject = `type ${oneLine(event.eventType)}, aggregate ${aggregate}, attempt ${event.attempts + 1}`;
     const death = entry.isDead ? `; the event is dead; ${this.#hint}` : "";
-    const line = `${this.#prefix} ${subject}: event ${event.eventId} failed: ${group.lastMessage}${death}`;
+    const list = entry.listLength === undefined ? "" : `, first in a list of ${entry.listLength},`;
+    const line = `${this.#prefix} ${subject}: event ${event.eventId}${list} failed: ${group.lastMessage}${death}`;
     console.error(group.count === 1 ? [line, ...entry.frames.map(oneLine)].join("\n") : line);
   }
 

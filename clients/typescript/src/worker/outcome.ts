@@ -20,8 +20,8 @@ export interface Failure {
   error: unknown;
   /** `ended` means that the handler has ended the transaction, so some of its writes may have stayed. */
   transaction: "not begun" | "rolled back" | "ended" | "none";
-  /** The event whose handler has thrown the error. */
-  eventId?: string;
+  /** The event whose handler has thrown the error, unless that handler takes a list. */
+  eventId?: string | undefined;
 }
 
 export function endingOf(failure: Failure): Ending {

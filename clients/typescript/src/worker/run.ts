@@ -8,7 +8,7 @@ import type { QueuedEvent, Store } from "../sql/store.js";
 import { FailureLog } from "./failure-log.js";
 import type { Handlers } from "./handlers.js";
 import { PoolShare } from "./pool-share.js";
-import type { Settings } from "./settings.js";
+import { batchOf, type Settings } from "./settings.js";
 import { type Turns, turnsOf } from "./turns.js";
 import { Watchdog } from "./watchdog.js";
 
@@ -44,7 +44,7 @@ export class Run<Tx> {
     readonly settings: Settings,
     readonly handlers: Handlers<Tx>,
   ) {
-    this.queue = new Queue(store.protocol, settings);
+    this.queue = new Queue(store.protocol, { ...settings, batch: batchOf(settings, handlers.takesList) });
     this.watchdog = new Watchdog(settings);
     this.failureLog = new FailureLog(settings.consumer);
     this.#share = handlers.hasAnyWithTransaction ? new PoolShare(store, settings) : undefined;

@@ -8,6 +8,8 @@ import type { QueuedEvent } from "../sql/store.js";
 
 /** Enough that one slow call does not hold up the other aggregates, and few enough for a pool of the default size. */
 const CONCURRENCY = 8;
+/** Enough to spread a lease's cost over many events, and few enough for one statement or one request. */
+const LIST_BATCH = 100;
 const TIMEOUT_MS = 60_000;
 /** With the worker's five seconds of cleanup, this fits into the 30 seconds that Kubernetes grants. */
 const SHUTDOWN_TIMEOUT_MS = 20_000;
@@ -33,7 +35,8 @@ export interface ConsumerOptions {
   concurrency?: number | undefined;
   /**
    * How many events share a transaction, up to 10,000. The default is 1. A batch is faster, but its slowest event
-   * delays the others. If it fails, its events run alone, and none has used an attempt.
+   * delays the others. If it fails, its events run alone, and none has used an attempt. For a handler that takes a
+   * list, this is the list's greatest length, and the default is 100.
    */
   batch?: number | undefined;
   /** The longest time between two looks at an empty queue, at least 10 ms. The default is 500. */
@@ -65,8 +68,8 @@ export interface ConsumerOptions {
    */
   shutdownTimeoutMs?: number | undefined;
   /**
-   * Gets each error that the worker survives, with the event if its handler had started. The default writes to
-   * `console.error`, and summarizes repeats. If this function throws, the worker ends with that error.
+   * Gets each error that the worker survives, with the event, or a list's first event, if its handler had started. The
+   * default writes to `console.error`, and summarizes repeats. If this function throws, the worker ends with that error.
    */
   onError?: ((error: unknown, event?: QueuedEvent) => void) | undefined;
   /** Gets each warning, such as that about a slow handler. The default writes a line to `console.warn`. */
@@ -74,11 +77,13 @@ export interface ConsumerOptions {
 }
 
 export type Settings = {
-  [Name in Exclude<keyof ConsumerOptions, "rate" | "order">]: NonNullable<ConsumerOptions[Name]>;
+  [Name in Exclude<keyof ConsumerOptions, "rate" | "order" | "batch">]: NonNullable<ConsumerOptions[Name]>;
 } & {
   consumer: string;
   rate: string | undefined;
   order: string | undefined;
+  /** The default depends on the handler, so read this through `batchOf`. */
+  batch: number | undefined;
   /** Whether `concurrency` is only an upper limit, which a small or shared pool lowers without a warning. */
   fitsPool: boolean;
   /** Whether the application has set `onError`. */
@@ -105,7 +110,7 @@ export function toSettings(consumer: string, options: ConsumerOptions): Settings
     rate: options.rate,
     order: options.order,
     concurrency: inRange("concurrency", options.concurrency ?? CONCURRENCY, 1, 10_000),
-    batch: inRange("batch", options.batch ?? 1, 1, 10_000),
+    batch: options.batch == null ? undefined : inRange("batch", options.batch, 1, 10_000),
     pollIntervalMs: inRange("pollIntervalMs", options.pollIntervalMs ?? 500, 10),
     listen: options.listen ?? true,
     ownSession: options.ownSession ?? false,
@@ -117,6 +122,10 @@ export function toSettings(consumer: string, options: ConsumerOptions): Settings
     onError: options.onError ?? logError,
     onWarning: options.onWarning ?? logWarning,
   };
+}
+
+export function batchOf({ batch }: Settings, takesList: boolean): number {
+  return batch ?? (takesList ? LIST_BATCH : 1);
 }
 
 function limit(name: string, ms: number, min: number): number {
