@@ -6,7 +6,6 @@ import java.sql.SQLException;
 import java.time.Instant;
 import java.time.OffsetDateTime;
 import java.time.temporal.ChronoUnit;
-import java.util.HexFormat;
 import java.util.Map;
 import java.util.Optional;
 import java.util.OptionalLong;
@@ -54,15 +53,14 @@ public final class Message {
         return new Message(metadata, headers, row.getBytes("payload"), delivery, json);
     }
 
-    /** Reads an element of the array that {@code dispatch_leases} returns on PostgreSQL. */
-    static Message readLeased(JsonNode row, Json json) {
+    /** Reads an element of the array that {@code dispatch_leases} returns on PostgreSQL. The payload may be null. */
+    static Message readLeased(JsonNode row, byte[] payload, Json json) {
         Long seq = row.hasNonNull("aggregate_seq") ? Long.valueOf(row.get("aggregate_seq").textValue()) : null;
         var metadata = new Metadata(row.get("event_id").textValue(), row.get("event_type").textValue(),
             row.get("aggregate_type").textValue(), row.get("aggregate_id").textValue(), seq,
             row.get("schema_version").intValue(), row.get("content_type").textValue());
 
         Map<String, String> headers = Json.headers(row.get("headers").textValue());
-        byte[] payload = row.hasNonNull("payload") ? HexFormat.of().parseHex(row.get("payload").textValue()) : null;
         return new Message(metadata, headers, payload, Delivery.read(row.get("attempts").intValue(), row), json);
     }
 

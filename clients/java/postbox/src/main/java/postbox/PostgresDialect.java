@@ -62,13 +62,22 @@ final class PostgresDialect implements Dialect {
         List<Object[]> all = rows.stream().map(PostgresDialect::arguments).toList();
         Object[] arrays = new Object[TYPES.length];
         for (int column = 0; column < TYPES.length; column++) {
-            Object[] values = TYPES[column].equals("bytea") ? new byte[all.size()][] : new Object[all.size()];
+            Object[] values = newArray(TYPES[column], all.size());
             for (int row = 0; row < values.length; row++) {
                 values[row] = all.get(row)[column];
             }
             arrays[column] = tx.createArrayOf(TYPES[column], values);
         }
         Sql.query(tx, publishMany, _ -> null, arrays);
+    }
+
+    /** The driver sends strings and bytes in binary, but would escape each payload in an array of objects. */
+    private static Object[] newArray(String type, int length) {
+        return switch (type) {
+            case "text" -> new String[length];
+            case "bytea" -> new byte[length][];
+            default -> new Object[length];
+        };
     }
 
     private void publish(Connection tx, OutboxRow row) throws SQLException {

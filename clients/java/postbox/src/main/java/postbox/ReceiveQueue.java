@@ -10,6 +10,8 @@ import java.sql.SQLFeatureNotSupportedException;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
+import java.util.HexFormat;
+import java.util.Iterator;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
@@ -133,17 +135,21 @@ final class ReceiveQueue {
 
     private Reply dispatchLeases(Connection connection, HeldLeases.Report report, int wanted, boolean mayEnd)
             throws SQLException {
-        String news = Json.writeOwn(Map.of(
+        boolean isPostgres = isPostgres(connection);
+        Map<String, Object> news = new HashMap<>(Map.of(
             "done", report.done(),
             "with_transaction", report.running(true),
             "without_transaction", report.running(false),
             "until_empty", mayEnd));
+        if (isPostgres) {
+            news.put("inline_max", LargePayloads.INLINE_BYTES_MAX);
+        }
 
-        boolean isPostgres = isPostgres(connection);
+        List<JsonNode> events = new ArrayList<>();
         List<Lease.Row> rows = new ArrayList<>();
         Sql.Reader<String> reader = row -> {
             if (isPostgres) {
-                rows.addAll(parse(row.getString("events")));
+                Json.readOwn(row.getString("events")).forEach(events::add);
             } else if (row.getString("lease") != null) {
                 rows.add(leased(row.getString("lease"), Message.readLeased(row, settings.postbox().json)));
             }
@@ -152,8 +158,9 @@ final class ReceiveQueue {
 
         List<String> statuses = query(connection, "CALL %s(?, ?, ?, ?, ?, ?, ?, ?)", "dispatch_leases", reader,
             settings.consumer(), workerId, workerName, concurrency.getAsInt(), Json.writeOwn(report.held()), wanted,
-            settings.batch(), news);
+            settings.batch(), Json.writeOwn(news));
         isRegistered = true;
+        rows.addAll(withPayloads(connection, events));
 
         JsonNode status = Json.readOwn(statuses.getFirst());
         List<String> lost = new ArrayList<>();
@@ -176,12 +183,27 @@ final class ReceiveQueue {
         return warnings;
     }
 
-    private List<Lease.Row> parse(String events) {
+    /** Converts the events of a reply from PostgreSQL, and reads the payloads that the reply has left out. */
+    private List<Lease.Row> withPayloads(Connection connection, List<JsonNode> events) throws SQLException {
+        List<String> keys = events.stream()
+            .filter(event -> event.hasNonNull("payload_key"))
+            .map(event -> event.get("payload_key").textValue())
+            .toList();
+        Iterator<byte[]> large =
+            LargePayloads.read(connection, dialect(connection), settings.consumer(), keys).iterator();
+
         List<Lease.Row> rows = new ArrayList<>();
-        for (JsonNode row : Json.readOwn(events)) {
-            rows.add(leased(row.get("lease").textValue(), Message.readLeased(row, settings.postbox().json)));
+        for (JsonNode event : events) {
+            byte[] payload = event.hasNonNull("payload_key") ? large.next() : inlinePayload(event);
+            Message message = Message.readLeased(event, payload, settings.postbox().json);
+            rows.add(leased(event.get("lease").textValue(), message));
         }
         return rows;
+    }
+
+    /** Returns null for a tombstone. */
+    private static byte[] inlinePayload(JsonNode event) {
+        return event.hasNonNull("payload") ? HexFormat.of().parseHex(event.get("payload").textValue()) : null;
     }
 
     private Lease.Row leased(String lease, Message message) {
