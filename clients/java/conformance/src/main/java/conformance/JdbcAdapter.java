@@ -16,6 +16,7 @@ import java.util.UUID;
 import javax.sql.DataSource;
 import org.springframework.boot.tomcat.servlet.TomcatServletWebServerFactory;
 import org.springframework.boot.web.server.WebServer;
+import postbox.BatchTypes;
 import postbox.Event;
 import postbox.EventConsumer;
 import postbox.Handlers;
@@ -43,7 +44,13 @@ record JdbcAdapter(Postbox postbox, DataSource pool) implements Adapter {
 
     @Override
     public Optional<String> work(WorkRequest request) throws SQLException, InterruptedException {
-        Handlers handlers = handlers();
+        BatchTypes<Object> listed = BatchTypes.of(OrderPlaced.class).and("script", 1);
+        Handlers handlers = switch (request.kind()) {
+            case SINGLE -> handlers();
+            case LIST -> Handlers.create().onBatch(listed, (tx, events) -> Shop.handleList(session(tx), events));
+            case LIST_WITHOUT_TRANSACTION ->
+                Handlers.create().onBatchWithoutTransaction(listed, events -> Shop.handleList(null, events));
+        };
         if (request.hasCalls()) {
             handlers = handlers.onWithoutTransaction("call", 1, Script::call);
         }
@@ -52,7 +59,8 @@ record JdbcAdapter(Postbox postbox, DataSource pool) implements Adapter {
         }
 
         EventConsumer consumer = postbox.consumer(pool, request.consumer(), handlers)
-            .concurrency(request.concurrency()).batch(request.batch()).ownSession(request.hasOwnSession());
+            .concurrency(request.concurrency()).ownSession(request.hasOwnSession());
+        request.batch().ifPresent(consumer::batch);
         request.rate().ifPresent(consumer::rate);
         request.order().ifPresent(consumer::order);
         request.deadline("timeout").ifPresent(consumer::timeout);

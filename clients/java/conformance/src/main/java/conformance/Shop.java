@@ -4,11 +4,13 @@ import com.fasterxml.jackson.databind.JsonNode;
 import jakarta.servlet.http.HttpServletResponse;
 import java.sql.SQLException;
 import java.time.Duration;
+import java.util.List;
 import java.util.Map;
 import postbox.Event;
 import postbox.IdempotencyFilter;
 import postbox.Message;
 import postbox.Postbox;
+import postbox.Received;
 import postbox.RetryLaterException;
 import postbox.Transactions;
 
@@ -31,6 +33,21 @@ final class Shop {
             case "later" -> throw new RetryLaterException(Duration.ofHours(1), "not now");
             case "crash" -> Driver.crash();
             default -> { }
+        }
+    }
+
+    /** The session is null if the handler has no transaction. */
+    static void handleList(Session session, List<Received<Object>> events) throws SQLException, InterruptedException {
+        List<String> ids = events.stream().map(received -> received.message().eventId()).toList();
+        System.err.println("list " + String.join(",", ids) + ";");
+
+        for (Received<Object> received : events) {
+            switch (received.event()) {
+                case OrderPlaced order when session == null -> System.err.println("typed " + order.total() + ";");
+                case OrderPlaced order -> handleTyped(session, order, received.message());
+                case Message script -> new Script(session).handle(script);
+                default -> throw new IllegalArgumentException("unknown event " + received);
+            }
         }
     }
 

@@ -49,8 +49,10 @@ import postbox.IdempotencyFilter;
 import postbox.InOrder;
 import postbox.Message;
 import postbox.Postbox;
+import postbox.Received;
 import postbox.Transactions;
 import postbox.spring.PostboxAutoConfiguration;
+import postbox.spring.PostboxBatchHandler;
 import postbox.spring.PostboxHandler;
 import postbox.spring.PostboxTemplate;
 import postbox.spring.PostboxTestTemplate;
@@ -96,16 +98,22 @@ final class SpringAdapter implements Adapter {
 
     @Override
     public Optional<String> work(WorkRequest request) throws SQLException, InterruptedException {
-        SpringApplicationBuilder application = application().properties(
+        Class<?> handlers = switch (request.kind()) {
+            case SINGLE -> Singles.class;
+            case LIST -> Lists.class;
+            case LIST_WITHOUT_TRANSACTION -> ListsWithoutTransaction.class;
+        };
+
+        SpringApplicationBuilder application = application().sources(handlers).properties(
             "consumer=" + request.consumer(),
             "postbox.worker.enabled=" + !request.endsWhenEmpty(),
             "postbox.worker.concurrency=" + request.concurrency(),
-            "postbox.worker.batch=" + request.batch(),
             "postbox.worker.own-session=" + request.hasOwnSession(),
             "spring.transaction.default-timeout=5s"); // the suite's slow handler must outlast it
         for (String name : List.of("timeout", "statement_timeout", "warn_after", "shutdown_timeout")) {
             request.deadline(name).ifPresent(time -> application.properties("postbox.worker." + name + "=" + time));
         }
+        request.batch().ifPresent(batch -> application.properties("postbox.worker.batch=" + batch));
         request.rate()
             .ifPresent(rate -> application.properties("postbox.worker.rate." + request.consumer() + "=" + rate));
         request.order()
@@ -133,7 +141,7 @@ final class SpringAdapter implements Adapter {
 
     private SpringSession session() {
         if (session == null) {
-            start(application());
+            start(application().sources(Singles.class));
         }
         return session;
     }
@@ -188,6 +196,39 @@ final class SpringAdapter implements Adapter {
         }
     }
 
+    /** The session is a proxy, on which its annotations take effect. */
+    record Singles(SpringSession session) {
+        @PostboxHandler(consumer = "${consumer}")
+        public void onTyped(OrderPlaced order, Message message) throws SQLException {
+            Shop.handleTyped(session, order, message);
+        }
+
+        @PostboxHandler(consumer = "${consumer}", type = "raw")
+        public void onRaw(Message message) throws SQLException {
+            Shop.handleRaw(session, message);
+        }
+
+        @PostboxHandler(consumer = "${consumer}", type = "script")
+        public void onScript(Message message) throws SQLException, InterruptedException {
+            new Script(session).handle(message);
+        }
+    }
+
+    record Lists(SpringSession session) {
+        @PostboxBatchHandler(consumer = "${consumer}", events = OrderPlaced.class, types = "script")
+        public void onList(List<Received<Object>> events) throws SQLException, InterruptedException {
+            Shop.handleList(session, events);
+        }
+    }
+
+    static class ListsWithoutTransaction {
+        @PostboxBatchHandler(
+            consumer = "${consumer}", events = OrderPlaced.class, types = "script", withoutTransaction = true)
+        public void onList(List<Received<Object>> events) throws SQLException, InterruptedException {
+            Shop.handleList(null, events);
+        }
+    }
+
     static class Calls {
         @PostboxHandler(consumer = "${consumer}", type = "call", withoutTransaction = true)
         public void onCall(Message message) throws SQLException, InterruptedException {
@@ -218,22 +259,6 @@ final class SpringAdapter implements Adapter {
         public void publishOnBoundConnection(Event event) {
             sql("SELECT 1");
             publish(event);
-        }
-
-        @PostboxHandler(consumer = "${consumer}")
-        public void onTyped(OrderPlaced order, Message message) throws SQLException {
-            Shop.handleTyped(this, order, message);
-        }
-
-        @PostboxHandler(consumer = "${consumer}", type = "raw")
-        public void onRaw(Message message) throws SQLException {
-            Shop.handleRaw(this, message);
-        }
-
-        /** Passes this bean's proxy, on which the annotations take effect. */
-        @PostboxHandler(consumer = "${consumer}", type = "script")
-        public void onScript(Message message) throws SQLException, InterruptedException {
-            new Script(beans.getBean(SpringSession.class)).handle(message);
         }
 
         @EventListener

@@ -16,8 +16,16 @@ record WorkRequest(JsonNode request) {
         return request.get("concurrency").asInt();
     }
 
-    int batch() {
-        return request.get("batch").asInt();
+    Optional<Integer> batch() {
+        return Optional.of(request.path("batch")).filter(JsonNode::isNumber).map(JsonNode::asInt);
+    }
+
+    Kind kind() {
+        return switch (request.path("list").asText("")) {
+            case "with_transaction" -> Kind.LIST;
+            case "without_transaction" -> Kind.LIST_WITHOUT_TRANSACTION;
+            default -> Kind.SINGLE;
+        };
     }
 
     Optional<String> rate() {
@@ -57,4 +65,7 @@ record WorkRequest(JsonNode request) {
             System.err.println("after " + name);
         };
     }
+
+    /** What the consumer's handlers take. */
+    enum Kind { SINGLE, LIST, LIST_WITHOUT_TRANSACTION }
 }

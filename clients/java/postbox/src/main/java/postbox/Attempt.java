@@ -28,7 +28,7 @@ final class Attempt {
     private volatile LeaseStatements statements;
     private volatile Handle handle;
     private volatile Message current;
-    /** The id of the event whose handler has thrown, or empty. */
+    /** The id of the event whose handler has thrown. It is empty if none has, or if the handler takes a list. */
     private volatile String failedEventId = "";
     private volatile boolean hasEndedTransaction;
 
@@ -54,9 +54,7 @@ final class Attempt {
             enter(Step.BEGINNING);
             if (!hasTransaction) {
                 enter(Step.HANDLING);
-                if (!current.isRepeat()) { // no rebuild can undo an external call, so it is not made again
-                    runHandler(null, current);
-                }
+                runWithoutTransaction();
             } else if (settings.transactions() instanceof JdbcTransactions plain) {
                 try (Connection borrowed = plain.dataSource().getConnection()) {
                     adopt(borrowed); // on MySQL, leaving autocommit mode is already a round trip
@@ -164,6 +162,14 @@ final class Attempt {
         Worker.LOG.log(Level.WARNING, subject + batch + ": " + problem, cause);
     }
 
+    /** Leaves out the repeats, because no rebuild can undo an external call. */
+    private void runWithoutTransaction() throws Exception {
+        List<Message> firstDeliveries = lease.messages().stream().filter(message -> !message.isRepeat()).toList();
+        for (List<Message> call : settings.handlers().calls(firstDeliveries)) {
+            runHandler(null, call);
+        }
+    }
+
     private Void apply(Connection tx) throws Exception {
         begin(tx);
 
@@ -212,21 +218,21 @@ final class Attempt {
 
     private Void runPart(Connection lent, List<Message> part) throws Exception {
         return settings.runHandler(lent, tx -> {
-            for (Message message : part) {
+            for (List<Message> call : settings.handlers().calls(part)) {
                 handle.checkAlive();
-                current = message;
-                runHandler(tx, message);
+                runHandler(tx, call);
             }
             return null;
         });
     }
 
     /** The transaction is null if the handler has none. */
-    private void runHandler(Connection tx, Message message) throws Exception {
+    private void runHandler(Connection tx, List<Message> call) throws Exception {
+        current = call.getFirst();
         try {
-            worker.context.run(() -> settings.handlers().dispatch(tx, message));
+            worker.context.run(() -> settings.handlers().dispatch(tx, call));
         } catch (Exception error) {
-            failedEventId = message.eventId();
+            failedEventId = settings.handlers().takesList() ? "" : current.eventId();
             throw error;
         } finally {
             // The flag must not reach a batch's next handler. A cancellation also kills the handle, so it is not lost.

@@ -2,7 +2,9 @@ package postbox;
 
 import java.lang.reflect.Method;
 import java.util.Arrays;
+import java.util.LinkedHashSet;
 import java.util.List;
+import java.util.Set;
 
 /** Reads the annotations of typed events. */
 final class EventClasses {
@@ -29,6 +31,19 @@ final class EventClasses {
             throw new IllegalArgumentException(type.getName() + " is not an event; hint: annotate it with @EventType");
         }
         return declared;
+    }
+
+    /** Returns the classes that a sealed type permits, at any depth. Any other class stands for itself. */
+    static <T> Set<Class<? extends T>> eventsOf(Class<T> type) {
+        if (!type.isSealed() || type.isAnnotationPresent(EventType.class)) {
+            return Set.of(type);
+        }
+
+        Set<Class<? extends T>> events = new LinkedHashSet<>();
+        for (Class<?> permitted : type.getPermittedSubclasses()) {
+            events.addAll(eventsOf(permitted.asSubclass(type)));
+        }
+        return events;
     }
 
     /** Returns null if the component is null. */

@@ -26,6 +26,7 @@ public final class EventConsumer {
     private static final int CONCURRENCY_DEFAULT_MAX = 8;
     /** The limit of the procedure {@code dispatch_leases}. */
     private static final int BATCH_MAX = 10_000;
+    private static final int BATCH_DEFAULT_FOR_LISTS = 100;
 
     private final Postbox postbox;
     private final DataSource dataSource;
@@ -37,7 +38,7 @@ public final class EventConsumer {
     private String order;
     private int concurrency = CONCURRENCY_DEFAULT_MAX;
     private boolean isConcurrencyFromPool = true;
-    private int batch = 1;
+    private int batch;
     private Duration pollInterval = Duration.ofMillis(500);
     private boolean listen = true;
     private boolean ownSession;
@@ -55,6 +56,7 @@ public final class EventConsumer {
         this.consumer = Objects.requireNonNull(consumer);
         this.handlers = Objects.requireNonNull(handlers);
         transactions = Transactions.of(dataSource);
+        batch = handlers.takesList() ? BATCH_DEFAULT_FOR_LISTS : 1;
     }
 
     /**
@@ -101,6 +103,8 @@ public final class EventConsumer {
     /**
      * Sets how many events share a transaction, up to 10,000. The default is 1. A batch is much faster, but its
      * slowest event delays the others. If it fails, its events run alone, and none has used an attempt.
+     *
+     * <p>For a {@link BatchHandler}, this is the longest list, and the default is 100.
      */
     public EventConsumer batch(int events) {
         require(events >= 1 && events <= BATCH_MAX, "batch is " + events + ", but must be 1 to " + BATCH_MAX);
@@ -234,7 +238,7 @@ public final class EventConsumer {
     }
 
     WorkerSettings settings(boolean endsWhenEmpty) {
-        require(batch == 1 || !handlers.hasAnyWithoutTransaction(),
+        require(batch == 1 || !handlers.forbidsBatch(),
             "batch is " + batch + ", but " + consumer + " has a handler without a transaction; hint: set it to 1");
 
         boolean listens = listen && OptionalClasses.PGJDBC && !endsWhenEmpty;

@@ -166,7 +166,7 @@ final class HeldLeases {
 
     /** Returns the ids of the events whose success the database has not confirmed. */
     synchronized List<String> unconfirmedEvents() {
-        return done.values().stream().map(lease -> lease.messages().getFirst().eventId()).toList();
+        return done.values().stream().flatMap(lease -> lease.messages().stream()).map(Message::eventId).toList();
     }
 
     /** Takes one snapshot, because the database returns a lease that is neither held nor done. */

@@ -8,7 +8,7 @@ import postbox.internal.Throwables;
 
 /**
  * Why a lease has failed. The procedure {@code fail_lease} explains each kind, and decides the outcome. The event id is
- * that of the event whose handler has thrown, and is empty if the error has another source.
+ * that of the event whose handler has thrown, and is empty for a list, or if the error has another source.
  */
 record LeaseFailure(Kind kind, Throwable error, String eventId) {
     /** The queue stores no more of an error to which it adds a note. */

@@ -2,7 +2,10 @@ package postbox;
 
 import java.sql.Connection;
 
-/** Wraps each handler call, inside its transaction. Add it with {@link Handlers#use}, or as a Spring bean. */
+/**
+ * Wraps each handler call, inside its transaction. Add it with {@link Handlers#use}, or as a Spring bean. A consumer
+ * whose handler takes a list refuses it.
+ */
 @FunctionalInterface
 public interface Middleware {
     /**

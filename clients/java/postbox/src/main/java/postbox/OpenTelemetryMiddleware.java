@@ -11,10 +11,14 @@ import io.opentelemetry.api.trace.Tracer;
 import io.opentelemetry.context.Scope;
 import java.sql.Connection;
 import java.util.List;
+import postbox.internal.Telemetry;
 import postbox.internal.Throwables;
 
-/** Records a consumer span in each event's trace, and the histogram {@code messaging.process.duration} in seconds. */
-public final class OpenTelemetryMiddleware implements Middleware {
+/**
+ * Records a consumer span in each event's trace, and the histogram {@code messaging.process.duration} in seconds. The
+ * call of a {@link BatchHandler} has one span, which links to the trace of each event.
+ */
+public final class OpenTelemetryMiddleware implements Telemetry {
     /** From OpenTelemetry's conventions for messaging. The SDK's default suits milliseconds. */
     private static final List<Double> BUCKETS =
         List.of(0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0);
@@ -39,14 +43,25 @@ public final class OpenTelemetryMiddleware implements Middleware {
 
     @Override
     public void aroundWithoutTransaction(Message message, Next next) throws Exception {
+        observe(message.consumer(), Attributes.builder().put("messaging.message.id", message.eventId()), next);
+    }
+
+    @Override
+    public void aroundBatch(List<Message> messages, Next next) throws Exception {
+        AttributesBuilder count = Attributes.builder().put("messaging.batch.message_count", messages.size());
+        observe(messages.getFirst().consumer(), count, next);
+    }
+
+    /** Only the span gets the details, because a metric's attributes must be bounded. */
+    private void observe(String consumer, AttributesBuilder details, Next next) throws Exception {
         AttributesBuilder attributes = Attributes.builder()
             .put("messaging.system", "postbox")
             .put("messaging.operation.name", "process")
-            .put("messaging.consumer.group.name", message.consumer());
-        Span span = tracer.spanBuilder("process " + message.consumer())
+            .put("messaging.consumer.group.name", consumer);
+        Span span = tracer.spanBuilder("process " + consumer)
             .setSpanKind(SpanKind.CONSUMER)
             .setAllAttributes(attributes.build())
-            .setAttribute("messaging.message.id", message.eventId())
+            .setAllAttributes(details.build())
             .startSpan();
 
         Stopwatch handling = Stopwatch.start();

@@ -35,7 +35,8 @@ public final class PostboxTester {
 
     /**
      * Runs the middleware and the event's handler in this transaction. The event is converted to JSON and back, as in a
-     * real delivery. The connection may be a mock, and may be null for a handler without a transaction.
+     * real delivery. The connection may be a mock, and may be null for a handler without a transaction. A
+     * {@link BatchHandler} gets a list of one.
      *
      * <p>As in production, the consumer ignores an event type without a handler, and refuses a write beside the
      * transaction.
@@ -56,7 +57,7 @@ public final class PostboxTester {
         if (handlers.needsTransaction(message)) {
             lend(tx, lent -> worker.runHandler(lent, dispatch(handlers, message)));
         } else {
-            handlers.dispatch(null, message);
+            handlers.dispatch(null, List.of(message));
         }
     }
 
@@ -72,7 +73,7 @@ public final class PostboxTester {
 
     private static Transactions.Work<Void, Exception> dispatch(Handlers handlers, Message message) {
         return tx -> {
-            handlers.dispatch(tx, message);
+            handlers.dispatch(tx, List.of(message));
             return null;
         };
     }

@@ -6,9 +6,14 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.HashMap;
+import java.util.HashSet;
+import java.util.IdentityHashMap;
+import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.Set;
+import java.util.function.Predicate;
 
 /**
  * Runs the events that a test publishes through its consumers' handlers, on the calling thread. It needs only the
@@ -37,8 +42,10 @@ public final class TestRelay {
     private final long startId;
     /** The clock's value when each event was first read. */
     private final Map<String, Duration> publishedAt = new HashMap<>();
-    /** For each event id, the number of workers that are through with it. */
-    private final Map<String, Integer> progress = new HashMap<>();
+    /** The ids of the events that each worker has applied. */
+    private final Map<WorkerSettings, Set<String>> applied = new IdentityHashMap<>();
+    /** The ids of the events that all workers are through with. */
+    private final Set<String> finished = new HashSet<>();
     private Duration clock = Duration.ZERO;
 
     /** Reads committed events, and runs each handler in a transaction of its consumer. */
@@ -68,7 +75,8 @@ public final class TestRelay {
 
     /**
      * Gives each new event to each consumer that has a handler for its type, in order, until the handlers publish no
-     * more. Returns those events, including any that no consumer takes.
+     * more. Returns those events, including any that no consumer takes. A {@link BatchHandler} gets the due events
+     * together, in lists of up to {@link EventConsumer#batch}.
      *
      * @throws IllegalStateException after 10,000 events
      * @throws Exception whatever a handler throws. Its writes are undone, and the next call runs it again.
@@ -78,13 +86,16 @@ public final class TestRelay {
         List<Row> rows = read(startId);
 
         while (!rows.isEmpty()) {
-            for (Row row : rows.stream().sorted(Comparator.comparing(Row::dueAt)).toList()) {
-                if (row.dueAt().compareTo(clock) <= 0 && deliver(row.message())) {
-                    drained.add(row.message());
-                }
+            List<Message> due = due(rows);
+            for (int index = 0; index < due.size(); index++) {
+                Message message = due.get(index);
+                deliverFirst(due.subList(index, due.size()));
+                finished.add(message.eventId());
+                drained.add(message);
+
                 if (drained.size() > EVENTS_MAX) {
                     throw new IllegalStateException("there are more than " + EVENTS_MAX + " events; hint: look for a "
-                        + "cycle of handlers that publishes " + row.message().eventType());
+                        + "cycle of handlers that publishes " + message.eventType());
                 }
             }
             rows = read(rows.getLast().id());
@@ -102,25 +113,44 @@ public final class TestRelay {
         clock = clock.plus(time);
     }
 
-    /** Returns false if all workers have had the event before. */
-    private boolean deliver(Message message) throws Exception {
-        int first = progress.getOrDefault(message.eventId(), 0);
-        for (int index = first; index < workers.size(); index++) {
-            WorkerSettings worker = workers.get(index);
-            if (worker.handlers().takes(message.eventType())) {
-                handle(worker, message.of(worker.consumer()));
+    /** Returns the unfinished events that are due, in order, and each event id once. */
+    private List<Message> due(List<Row> rows) {
+        Map<String, Message> byId = new LinkedHashMap<>();
+        for (Row row : rows.stream().sorted(Comparator.comparing(Row::dueAt)).toList()) {
+            String eventId = row.message().eventId();
+            if (row.dueAt().compareTo(clock) <= 0 && !finished.contains(eventId)) {
+                byId.putIfAbsent(eventId, row.message());
             }
-            progress.put(message.eventId(), index + 1);
         }
-        return first < workers.size();
+        return List.copyOf(byId.values());
     }
 
-    private void handle(WorkerSettings worker, Message message) throws Exception {
+    /** Gives the first event to each worker that still needs it. A list is filled with the events behind it. */
+    private void deliverFirst(List<Message> due) throws Exception {
+        for (WorkerSettings worker : workers) {
+            Set<String> done = applied.computeIfAbsent(worker, _ -> new HashSet<>());
+            Predicate<Message> isNeeded =
+                message -> !done.contains(message.eventId()) && worker.handlers().takes(message.eventType());
+            if (!isNeeded.test(due.getFirst())) {
+                continue;
+            }
+
+            List<Message> call = due.stream()
+                .filter(isNeeded)
+                .limit(worker.handlers().takesList() ? worker.batch() : 1)
+                .map(message -> message.of(worker.consumer()))
+                .toList();
+            handle(worker, call);
+            call.forEach(message -> done.add(message.eventId()));
+        }
+    }
+
+    private void handle(WorkerSettings worker, List<Message> call) throws Exception {
         Transactions.Work<Void, Exception> handler = tx -> {
-            worker.handlers().dispatch(tx, message);
+            worker.handlers().dispatch(tx, call);
             return null;
         };
-        if (!worker.handlers().needsTransaction(message)) {
+        if (!worker.handlers().needsTransaction(call.getFirst())) {
             handler.run(null);
             return;
         }

@@ -1,8 +1,11 @@
 package postbox;
 
+import io.opentelemetry.api.trace.Span;
+import io.opentelemetry.api.trace.SpanContext;
 import io.opentelemetry.api.trace.propagation.W3CTraceContextPropagator;
 import io.opentelemetry.context.Context;
 import io.opentelemetry.context.propagation.TextMapGetter;
+import java.util.List;
 import java.util.Map;
 import java.util.function.Supplier;
 
@@ -22,6 +25,14 @@ final class Tracing {
         return OptionalClasses.OPENTELEMETRY ? OpenTelemetry.enter(headers) : () -> {};
     }
 
+    /**
+     * Returns an action that links the current span to each event's trace, if that span has begun since this call.
+     * Micrometer's observations cannot name links when they begin a span.
+     */
+    static Runnable linker(List<Message> messages) {
+        return OptionalClasses.OPENTELEMETRY ? OpenTelemetry.linker(messages) : () -> {};
+    }
+
     /** Returns a function that makes this thread's context the current one, and returns the action that ends this. */
     static Supplier<Runnable> capture() {
         return OptionalClasses.OPENTELEMETRY ? OpenTelemetry.capture() : () -> () -> {};
@@ -34,14 +45,29 @@ final class Tracing {
         }
 
         static Runnable enter(Map<String, String> headers) {
-            Context context =
-                W3CTraceContextPropagator.getInstance().extract(Context.current(), headers, new OpenTelemetry());
-            return context.makeCurrent()::close;
+            return extract(Context.current(), headers).makeCurrent()::close;
+        }
+
+        static Runnable linker(List<Message> messages) {
+            Span outer = Span.current();
+            return () -> {
+                Span span = Span.current();
+                if (span.isRecording() && !span.getSpanContext().equals(outer.getSpanContext())) {
+                    messages.stream()
+                        .map(message -> Span.fromContext(extract(Context.root(), message.headers())).getSpanContext())
+                        .filter(SpanContext::isValid)
+                        .forEach(span::addLink);
+                }
+            };
         }
 
         static Supplier<Runnable> capture() {
             Context context = Context.current();
             return () -> context.makeCurrent()::close;
+        }
+
+        private static Context extract(Context base, Map<String, String> headers) {
+            return W3CTraceContextPropagator.getInstance().extract(base, headers, new OpenTelemetry());
         }
 
         @Override

@@ -1,6 +1,7 @@
 package postbox.spring;
 
 import io.micrometer.observation.ObservationRegistry;
+import java.lang.annotation.Annotation;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.util.List;
@@ -8,6 +9,7 @@ import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
 import java.util.TreeMap;
+import java.util.TreeSet;
 import org.springframework.aop.framework.AopProxyUtils;
 import org.springframework.aop.framework.autoproxy.AutoProxyUtils;
 import org.springframework.aop.scope.ScopedProxyUtils;
@@ -23,20 +25,21 @@ import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.interceptor.TransactionAttribute;
 import org.springframework.util.Assert;
 import org.springframework.util.ReflectionUtils;
-import postbox.Handler;
 import postbox.Handlers;
-import postbox.Message;
-import postbox.MessageHandler;
 import postbox.Middleware;
 
-/** Finds and checks the {@link PostboxHandler} methods of all beans when the application starts. */
+/** Finds and checks the handler methods of all beans when the application starts. */
 final class HandlerMethods implements SmartInitializingSingleton {
+    private static final List<Class<? extends Annotation>> ANNOTATIONS =
+        List.of(PostboxHandler.class, PostboxBatchHandler.class);
+
     private final ConfigurableListableBeanFactory beans;
     private final Environment environment;
     private final Map<String, Handlers> byConsumer = new TreeMap<>();
     private final Map<String, Integer> isolations = new TreeMap<>();
     /** The value is empty if the consumer's annotations set no order. */
     private final Map<String, String> orders = new TreeMap<>();
+    private final Set<String> listConsumers = new TreeSet<>();
     private final SpringTransactions transactions;
     private final TransactionalMethods transactional;
 
@@ -58,6 +61,10 @@ final class HandlerMethods implements SmartInitializingSingleton {
         return byConsumer.get(consumer);
     }
 
+    boolean takesList(String consumer) {
+        return listConsumers.contains(consumer);
+    }
+
     /** Returns the transactions at the isolation level that the consumer's handlers ask for. */
     SpringTransactions transactions(String consumer) {
         int level = isolations.getOrDefault(consumer, TransactionDefinition.ISOLATION_DEFAULT);
@@ -76,7 +83,7 @@ final class HandlerMethods implements SmartInitializingSingleton {
                 continue; // its proxy is a bean too
             }
             Class<?> type = AutoProxyUtils.determineTargetClass(beans, name);
-            if (type != null && AnnotationUtils.isCandidateClass(type, PostboxHandler.class)) {
+            if (type != null && AnnotationUtils.isCandidateClass(type, ANNOTATIONS)) {
                 registerAll(name, type);
             }
         }
@@ -86,13 +93,18 @@ final class HandlerMethods implements SmartInitializingSingleton {
     }
 
     private void use(Middleware middleware) {
-        byConsumer.replaceAll((_, handlers) -> handlers.use(middleware));
+        byConsumer.replaceAll((consumer, handlers) -> {
+            try {
+                return handlers.use(middleware);
+            } catch (IllegalArgumentException error) {
+                throw new IllegalStateException("invalid consumer " + consumer + ": " + error.getMessage(), error);
+            }
+        });
     }
 
     private void registerAll(String beanName, Class<?> type) {
-        MethodIntrospector.MetadataLookup<PostboxHandler> lookup =
-            method -> AnnotatedElementUtils.findMergedAnnotation(method, PostboxHandler.class);
-        Map<Method, PostboxHandler> methods = MethodIntrospector.selectMethods(type, lookup);
+        MethodIntrospector.MetadataLookup<HandlerDeclaration> lookup = HandlerDeclaration::find;
+        Map<Method, HandlerDeclaration> methods = MethodIntrospector.selectMethods(type, lookup);
 
         PostboxConsumer ofClass = AnnotatedElementUtils.findMergedAnnotation(type, PostboxConsumer.class);
         Assert.state(ofClass == null || !methods.isEmpty(),
@@ -110,7 +122,7 @@ final class HandlerMethods implements SmartInitializingSingleton {
     }
 
     /** Returns the name of a handler's consumer. The class's annotation may be null. */
-    private String resolveConsumer(PostboxConsumer ofClass, PostboxHandler declared) {
+    private String resolveConsumer(PostboxConsumer ofClass, HandlerDeclaration declared) {
         boolean hasAnnotation = ofClass != null;
         String written = hasAnnotation ? ofClass.value() : declared.consumer();
         Assert.isTrue(!written.isEmpty(), "it has no consumer; hint: add @PostboxConsumer(\"NAME\") to its class");
@@ -121,7 +133,7 @@ final class HandlerMethods implements SmartInitializingSingleton {
     }
 
     /** All handlers must agree, so that none loses an order that its author relies on. */
-    private void registerOrder(String consumer, PostboxConsumer ofClass, PostboxHandler declared) {
+    private void registerOrder(String consumer, PostboxConsumer ofClass, HandlerDeclaration declared) {
         Assert.isTrue(ofClass == null || declared.order().isEmpty(),
             "the order applies to the whole consumer; hint: move `order` to its class's @PostboxConsumer");
 
@@ -131,7 +143,7 @@ final class HandlerMethods implements SmartInitializingSingleton {
             + "hint: set the same `order` wherever an annotation names that consumer");
     }
 
-    private void register(String consumer, Object bean, Method method, PostboxHandler declared) {
+    private void register(String consumer, Object bean, Method method, HandlerDeclaration declared) {
         Class<?> type = AopProxyUtils.ultimateTargetClass(bean);
 
         checkSynchronous(type, method);
@@ -141,39 +153,12 @@ final class HandlerMethods implements SmartInitializingSingleton {
 
         Method target = AopUtils.selectInvocableMethod(method, bean.getClass());
         ReflectionUtils.makeAccessible(target);
+
         Handlers handlers = byConsumer.getOrDefault(consumer, Handlers.create());
-        List<Class<?>> parameters = List.of(method.getParameterTypes());
-
-        if (declared.fallback() || !declared.type().isEmpty()) {
-            Assert.isTrue(parameters.equals(List.of(Message.class)), "it must take only a Message");
-            Assert.isTrue(!declared.fallback() || declared.type().isEmpty(), "a fallback cannot have a type");
-            handlers = withUntyped(handlers, declared, message -> invoke(target, bean, message));
-        } else {
-            boolean takesMessage = parameters.size() == 2 && parameters.get(1) == Message.class;
-            Assert.isTrue(declared.version() == 1, "the record's @EventType sets the version");
-            Assert.isTrue(takesMessage || parameters.size() == 1,
-                "it must take an @EventType record, and optionally a Message");
-
-            Handler.WithoutTransaction<Object> call = takesMessage
-                ? (event, message) -> invoke(target, bean, event, message)
-                : (event, _) -> invoke(target, bean, event);
-            handlers = declared.withoutTransaction()
-                ? handlers.onWithoutTransaction(parameters.getFirst(), call)
-                : handlers.on(parameters.getFirst(), (_, event, message) -> call.handle(event, message));
+        byConsumer.put(consumer, declared.addTo(handlers, type, method, arguments -> invoke(target, bean, arguments)));
+        if (declared instanceof HandlerDeclaration.Batch) {
+            listConsumers.add(consumer);
         }
-        byConsumer.put(consumer, handlers);
-    }
-
-    private static Handlers withUntyped(
-            Handlers handlers, PostboxHandler declared, MessageHandler.WithoutTransaction call) {
-        if (declared.withoutTransaction()) {
-            return declared.fallback()
-                ? handlers.fallbackWithoutTransaction(call)
-                : handlers.onWithoutTransaction(declared.type(), declared.version(), call);
-        }
-
-        MessageHandler bound = (_, message) -> call.handle(message);
-        return declared.fallback() ? handlers.fallback(bound) : handlers.on(declared.type(), declared.version(), bound);
     }
 
     private static void checkSynchronous(Class<?> type, Method method) {

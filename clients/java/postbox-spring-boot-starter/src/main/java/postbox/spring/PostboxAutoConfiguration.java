@@ -51,8 +51,8 @@ public final class PostboxAutoConfiguration {
     }
 
     @Bean
-    PostboxTestTemplate postboxTestTemplate(PostboxTemplate template, HandlerMethods methods) {
-        return new PostboxTestTemplate(template, methods);
+    PostboxTestTemplate postboxTestTemplate(PostboxTemplate template, HandlerMethods methods, Environment environment) {
+        return new PostboxTestTemplate(template, methods, environment);
     }
 
     @Bean

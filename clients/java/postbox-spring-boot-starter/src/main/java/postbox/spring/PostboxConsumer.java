@@ -7,7 +7,8 @@ import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
 /**
- * Runs a bean's {@link PostboxHandler} methods as a {@link postbox.EventConsumer}, which needs no property.
+ * Runs a bean's {@link PostboxHandler} methods, or its {@link PostboxBatchHandler}, as a {@link postbox.EventConsumer},
+ * which needs no property.
  *
  * <pre>
  * &#64;Service

@@ -1,22 +1,27 @@
 package postbox.spring;
 
+import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.List;
+import org.springframework.boot.context.properties.bind.Binder;
+import org.springframework.core.env.Environment;
 import postbox.EventConsumer;
-import postbox.Handlers;
 import postbox.Message;
 import postbox.PostboxTester;
 import postbox.TestRelay;
+import postbox.Transactions;
 
 /** The methods of {@link PostboxTester}, for {@code @Transactional} tests. The starter provides it as a bean. */
 public final class PostboxTestTemplate {
     private final PostboxTemplate template;
     private final PostboxTester tester;
     private final HandlerMethods methods;
+    private final Environment environment;
 
-    PostboxTestTemplate(PostboxTemplate template, HandlerMethods methods) {
+    PostboxTestTemplate(PostboxTemplate template, HandlerMethods methods, Environment environment) {
         this.template = template;
         this.methods = methods;
+        this.environment = environment;
         tester = new PostboxTester(template.postbox);
     }
 
@@ -26,36 +31,55 @@ public final class PostboxTestTemplate {
     }
 
     /**
-     * Returns a relay for all {@link PostboxHandler} methods, and for the events that are published from now on. It
-     * works inside the test's transaction if there is one, and otherwise commits.
+     * Returns a relay for all handler methods, and for the events that are published from now on. It works
+     * inside the test's transaction if there is one, and otherwise commits.
      */
     public TestRelay relay() throws SQLException {
         return new TestRelay(methods.consumers().stream().map(this::forRelay).toArray(EventConsumer[]::new));
     }
 
     /**
-     * Runs the consumer's {@link PostboxHandler} in the current transaction. See {@link PostboxTester#handle}.
+     * Runs the consumer's handler in the current transaction. See {@link PostboxTester#handle}.
      *
      * @throws IllegalArgumentException if no handler names the consumer
      */
     public void handle(String consumer, Object event) throws Exception {
-        SpringTransactions transactions = methods.transactions(consumer);
-        Handlers handlers = methods.handlers(consumer).use((tx, _, next) -> {
-            try (HandlerScope scope = HandlerScope.open(transactions, tx)) {
-                next.run();
-                transactions.flush(scope);
-            }
-        });
+        SpringTransactions real = methods.transactions(consumer);
+        Transactions joined = new Joined(real);
+        EventConsumer target = template.postbox.consumer(real.dataSource(), consumer, methods.handlers(consumer))
+            .transactions(joined);
 
-        transactions.join(tx -> {
-            tester.handle(tx, template.postbox.consumer(transactions.dataSource(), consumer, handlers), event);
+        joined.run(tx -> {
+            tester.handle(tx, target, event);
             return null;
         });
     }
 
     private EventConsumer forRelay(String consumer) {
         SpringTransactions real = methods.transactions(consumer);
-        return template.postbox.consumer(real.dataSource(), consumer, methods.handlers(consumer))
+        EventConsumer target = template.postbox.consumer(real.dataSource(), consumer, methods.handlers(consumer))
             .transactions(new TestTransactions(real));
+
+        if (methods.takesList(consumer)) {
+            Binder.get(environment).bind("postbox.worker.batch", Integer.class).ifBound(target::batch);
+        }
+        return target;
+    }
+
+    /** Runs a handler in the test's transaction, which does not commit, and so runs no commit callback. */
+    private record Joined(SpringTransactions real) implements Transactions {
+        @Override
+        public <T, E extends Exception> T run(Work<T, E> work) throws SQLException, E {
+            return real.join(work);
+        }
+
+        @Override
+        public <T, E extends Exception> T runHandler(Connection tx, Work<T, E> handler) throws SQLException, E {
+            try (HandlerScope scope = HandlerScope.open(real, tx)) {
+                T result = handler.run(tx);
+                real.flush(scope);
+                return result;
+            }
+        }
     }
 }
