@@ -66,7 +66,10 @@ const postbox = postboxOf(db);
 const stop = new AbortController();
 const workers: Promise<void>[] = [];
 
-function applyTyped(tx: unknown, { eventId, data }: library.BatchEvent<typeof OrderPlaced>): Promise<unknown> {
+function applyTyped(
+  tx: unknown,
+  { eventId, data }: Omit<library.BatchEvent<typeof OrderPlaced>, "eventType">,
+): Promise<unknown> {
   return db.effect(tx, eventId, `${data.total}|${data.note}`);
 }
 
