@@ -1,6 +1,7 @@
 """Never run. mypy must accept each plain line, and in strict mode it reports each `ignore` that it does not need."""
 
 import sqlite3
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 import asyncpg
@@ -21,6 +22,11 @@ from postbox import AsyncConsumer, AsyncOutbox, Consumer, Outbox, ReceivedEvent,
 
 @dataclass
 class Placed(TypedEvent, event_type="order.placed", aggregate_type="order", aggregate_id="id"):
+    id: int
+
+
+@dataclass
+class Paid(TypedEvent, event_type="order.paid", aggregate_type="order", aggregate_id="id"):
     id: int
 
 
@@ -74,3 +80,29 @@ def handlers(engine: Engine, async_engine: AsyncEngine) -> None:
     Consumer(postbox.sqlalchemy.database(engine), "billing").on(Placed)(bill)  # type: ignore[arg-type]
     Consumer(postbox.sqlalchemy.async_database(async_engine), "billing")  # type: ignore[arg-type]
     AsyncConsumer(postbox.sqlalchemy.async_database(async_sessionmaker(async_engine)), "mail").on(Placed)(bill_async)
+
+
+def list_handlers(consumer: Consumer[Session], async_consumer: AsyncConsumer[AsyncSession]) -> None:
+    def placed(tx: Session, events: list[tuple[Placed, ReceivedEvent]]) -> None: ...
+    def both(tx: Session, events: Sequence[tuple[Placed | Paid, ReceivedEvent]]) -> None: ...
+    def untyped(tx: Session, events: list[ReceivedEvent]) -> None: ...
+    def mixed(tx: Session, events: list[tuple[Placed | Paid, ReceivedEvent] | ReceivedEvent]) -> None: ...
+    def index(events: list[tuple[Placed, ReceivedEvent]]) -> None: ...
+    async def placed_async(tx: AsyncSession, events: list[tuple[Placed, ReceivedEvent]]) -> None: ...
+
+    consumer.on_batch(Placed)(placed)
+    consumer.on_batch(Placed, Paid)(both)
+    consumer.on_batch("order.placed", "order.paid")(untyped)
+    consumer.on_batch(Placed, "order.shipped", Paid)(mixed)
+    consumer.on_batch("order.shipped", Placed, Paid)(mixed)
+    consumer.on_batch(Placed, Paid, "a", "b", "c")(mixed)
+    consumer.on_batch(Placed, without_transaction=True)(index)
+    async_consumer.on_batch(Placed)(placed_async)
+
+    consumer.on_batch(Paid)(placed)  # type: ignore[arg-type]
+    consumer.on_batch(Placed, Paid)(placed)  # type: ignore[arg-type]
+    consumer.on_batch(Placed, "order.shipped")(placed)  # type: ignore[arg-type]
+    consumer.on_batch(Placed)(untyped)  # type: ignore[arg-type]
+    consumer.on_batch(Placed)(index)  # type: ignore[arg-type]
+    consumer.on_batch(Placed, without_transaction=True)(placed)  # type: ignore[arg-type]
+    consumer.on_batch(Placed)(placed_async)  # type: ignore[arg-type]

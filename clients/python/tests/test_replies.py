@@ -1,16 +1,19 @@
 """What a worker does with the rarer replies of the database."""
 
+import json
 import logging
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from threading import Event
 from typing import Any
+from uuid import uuid4
 
 import pytest
 
 import postbox.psycopg
 from conftest import DEADLINE_S, Queue
 from postbox import PauseConsumer, ReceivedEvent
+from postbox._wire import PsycopgWire
 from postbox._worker import queue as protocol
 
 
@@ -22,6 +25,26 @@ def test_a_time_outside_pythons_range_stops_no_worker(stored: str, seen: datetim
 
     queue.drain(postbox.psycopg.database(url), lambda tx, event: times.append(event.published_at), events=0)
     assert times == [seen.replace(tzinfo=UTC)]
+
+
+def test_a_reply_whose_payloads_cannot_be_read_starts_no_handler(
+    queue: Queue, url: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    fetch_binary = PsycopgWire.fetch_binary
+    stale_keys = [json.dumps([f"{uuid4()} 0 {uuid4()}"])]
+    payload = bytes(range(256)) * 20
+    payloads = []
+
+    async def stale_at_first(wire: PsycopgWire, schema: str, statement: str, consumer: str, keys: str) -> Any:
+        return await fetch_binary(wire, schema, statement, consumer, stale_keys.pop() if stale_keys else keys)
+
+    monkeypatch.setattr(PsycopgWire, "fetch_binary", stale_at_first)
+    queue.send()
+    queue.db.execute("UPDATE postbox.queue SET payload = %s WHERE consumer = %s", [payload, queue.name])
+
+    queue.drain(postbox.psycopg.database(url), lambda tx, event: payloads.append(event.payload), events=0)
+    assert payloads == [payload]
+    assert "drops a reply and asks again" in caplog.text
 
 
 def test_a_warning_is_logged_at_its_level(

@@ -13,7 +13,7 @@ import psycopg
 import pytest
 import wrapt
 from psycopg_pool import ConnectionPool
-from sqlalchemy import StaticPool, create_engine
+from sqlalchemy import NullPool, StaticPool, create_engine
 from sqlalchemy.event import listens_for
 
 import postbox.sqlalchemy
@@ -127,6 +127,27 @@ def test_slots_share_their_connections_after_a_refusal(connections_max: int, que
 
     queue.drain(database(connect), handler, events=20, concurrency=8)
     assert counts(queue.db) == (20, 0)
+
+
+def test_a_slot_that_is_refused_between_two_events_asks_again(
+    queue: Queue, url: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    engine = create_engine(with_driver(url, "psycopg"), poolclass=NullPool)
+    refusing_threads = []
+
+    @listens_for(engine, "do_connect")
+    def refuse_once(*_: object) -> None:
+        if threading.current_thread() in refusing_threads:
+            refusing_threads.clear()
+            raise psycopg.OperationalError("too many connections")
+
+    def handler(tx, event):
+        tx.exec_driver_sql(INSERT)
+        refusing_threads.append(threading.current_thread())
+
+    queue.drain(postbox.sqlalchemy.database(engine), handler, events=20)
+    assert counts(queue.db) == (20, 0)
+    assert "cannot begin" not in caplog.text
 
 
 def test_the_workers_of_one_pool_leave_a_connection_for_reads(db, url, caplog):

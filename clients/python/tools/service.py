@@ -125,6 +125,12 @@ class Service:
         cls: Any = postbox.AsyncConsumer if self.adapter.is_async else postbox.Consumer
         worker = cls(self.adapter.database, request["consumer"], schema=CHOSEN_SCHEMA, **options)
 
+        if kind := request.get("list"):
+            has_transaction = kind == "with_transaction"
+            handler = self._on_list if has_transaction else partial(self._on_list, None)
+            worker.on_batch(OrderPlaced, "script", without_transaction=not has_transaction)(self._native(handler))
+            return worker
+
         worker.on(OrderPlaced)(self._native(self._on_order))
         worker.on("raw")(self._native(self._on_raw))
         worker.on("script")(self._native(Script(self.adapter, self.outbox).run))
@@ -139,6 +145,20 @@ class Service:
 
     async def _on_order(self, tx: Any, order: OrderPlaced, event: postbox.ReceivedEvent) -> None:
         await self.insert_effect(tx, event.event_id, f"{order.total}|{order.note}")
+
+    async def _on_list(
+        self, tx: Any, elements: list[tuple[OrderPlaced, postbox.ReceivedEvent] | postbox.ReceivedEvent]
+    ) -> None:
+        events = [element[1] if isinstance(element, tuple) else element for element in elements]
+        log(f"list {','.join(event.event_id for event in events)};")
+
+        for element in elements:
+            if not isinstance(element, tuple):
+                await Script(self.adapter, self.outbox).run(tx, element)
+            elif tx is None:
+                log(f"typed {element[0].total};")
+            else:
+                await self._on_order(tx, *element)
 
     async def _on_raw(self, tx: Any, event: postbox.ReceivedEvent) -> None:
         await self.insert_effect(tx, event.event_id, json.dumps(fields_of(event) | {"attempts": event.attempts}))

@@ -2,8 +2,9 @@
 
 import threading
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from typing import Any
 
 try:
     from opentelemetry import context, trace
@@ -72,15 +73,30 @@ def with_context(own: Mapping[str, str] | None) -> Mapping[str, str]:
     return {**{name: value for name, value in headers.items() if name not in names}, **own}
 
 
-@contextmanager
-def continuing(headers: Mapping[str, str]) -> Iterator[None]:
-    """Replaces the active context with that of a received event."""
-    lowered = {name.lower(): value for name, value in headers.items()}
-    carrier: dict[str, str] = {name: lowered[name] for name in ("traceparent", "tracestate") if name in lowered}
-    with ExitStack() as stack:
-        stack.enter_context(correlate(lowered.get("correlation_id")))
+def trace_headers(headers: Mapping[str, str]) -> dict[str, str]:
+    return {name.lower(): value for name, value in headers.items() if name.lower() in ("traceparent", "tracestate")}
+
+
+class Continuation:
+    """In its block, the context of a received event replaces the active one. A generator would cost each event more."""
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self._headers = {name.lower(): value for name, value in headers.items()}
+
+    def __enter__(self) -> None:
+        carrier = trace_headers(self._headers)
+        self._correlation = _correlation_id.set(self._headers.get("correlation_id"))
+
+        self._trace: Any
         if _PROPAGATOR is None:
-            stack.enter_context(holding(_inherited_trace, carrier))
+            self._trace = _inherited_trace.set(carrier)
         else:
-            stack.callback(context.detach, context.attach(_PROPAGATOR.extract(carrier, context.Context())))
-        yield
+            self._trace = context.attach(_PROPAGATOR.extract(carrier, context.Context()))
+
+    def __exit__(self, *_: object) -> None:
+        if _PROPAGATOR is None:
+            _inherited_trace.reset(self._trace)
+        else:
+            context.detach(self._trace)
+
+        _correlation_id.reset(self._correlation)

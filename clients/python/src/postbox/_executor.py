@@ -6,7 +6,7 @@ blocking API runs them with `run_blocking` and needs no event loop.
 
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Coroutine, Sequence
+from collections.abc import Awaitable, Coroutine, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from functools import lru_cache
 from itertools import count
@@ -51,12 +51,18 @@ class Executor(ABC):
         if watch and part in ("outbox", "inbox", "audit") and not watch.owns(self.driver):
             watch.report()
 
-        try:
-            return await self.execute(render(template, schema, self.dialect, self.placeholder), values)
-        except Exception as error:
-            if typed := typed_error(error, part, checks_sequence):
-                raise typed from error
-            raise
+        sql = render(template, schema, self.dialect, self.placeholder)
+        return await with_typed_errors(self.execute(sql, values), part, checks_sequence)
+
+
+async def with_typed_errors[T](statement: Awaitable[T], part: str, checks_sequence: bool = False) -> T:
+    """Awaits a statement of the schema's `part`, and replaces the driver's error if it is one of postbox's."""
+    try:
+        return await statement
+    except Exception as error:
+        if typed := typed_error(error, part, checks_sequence):
+            raise typed from error
+        raise
 
 
 @lru_cache(maxsize=1024)

@@ -1,10 +1,11 @@
 """The state and the statements of the test relay, for blocking and async drivers."""
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
+from itertools import islice
 from typing import Any
 
 from postbox._errors import PostboxError
@@ -93,13 +94,17 @@ class Relay:
 
         while events := await self._read(last_id):
             last_id = max(events)
-            for event in sorted(events.values(), key=lambda event: self._schedules[event.event_id].rank):
-                if event.event_id in self._delivered or self._schedules[event.event_id].due_us > self._clock_us:
-                    continue
+            due = self._due(events.values())
+
+            for position, event in enumerate(due):
                 if len(drained) == _EVENTS_MAX:
                     raise PostboxError(f"there are over {_EVENTS_MAX} events; hint: look for handlers that form a loop")
 
-                await unwrapped(self._deliver(event))
+                for consumer in self._consumers:
+                    if self._awaits(consumer, event):
+                        await unwrapped(self._deliver(consumer, self._next_call(consumer, due, position)))
+
+                self._delivered.add(event.event_id)
                 drained.append(event)
         return drained
 
@@ -118,18 +123,31 @@ class Relay:
             self._schedules.setdefault(event.event_id, _Schedule(due_us, due_us + now_us))
         return events
 
-    async def _deliver(self, event: ReceivedEvent) -> None:
-        for consumer in self._consumers:
-            key = (consumer, event.event_id)
-            if key in self._applied or not consumer._handlers.takes(event.event_type):
-                continue
+    def _due(self, events: Iterable[ReceivedEvent]) -> list[ReceivedEvent]:
+        """The events to deliver now, in order. Of several events with one id, only the first counts."""
+        due: dict[str, ReceivedEvent] = {}
+        for event in sorted(events, key=lambda event: self._schedules[event.event_id].rank):
+            if event.event_id not in self._delivered and self._schedules[event.event_id].due_us <= self._clock_us:
+                due.setdefault(event.event_id, event)
+        return list(due.values())
 
-            attempt = replace(event, attempts=self._attempts[key])
-            self._attempts[key] += 1
+    def _awaits(self, consumer: AnyConsumer, event: ReceivedEvent) -> bool:
+        return (consumer, event.event_id) not in self._applied and consumer._handlers.takes(event.event_type)
 
-            has_transaction = consumer._handlers.needs_transaction(event)
-            async with atomic(self._tx, self._is_async) if has_transaction else nullcontext():
-                await run_handler(consumer, self._tx, attempt)
-            self._applied.add(key)
+    def _next_call(self, consumer: AnyConsumer, due: list[ReceivedEvent], position: int) -> list[ReceivedEvent]:
+        """The event at this position. A handler that takes a list also gets the later events that fit into it."""
+        if not consumer._handlers.takes_lists:
+            return [due[position]]
 
-        self._delivered.add(event.event_id)
+        awaited = (event for event in due[position:] if self._awaits(consumer, event))
+        return list(islice(awaited, consumer._settings.batch))
+
+    async def _deliver(self, consumer: AnyConsumer, events: list[ReceivedEvent]) -> None:
+        keys = [(consumer, event.event_id) for event in events]
+        attempts = [replace(event, attempts=self._attempts[consumer, event.event_id]) for event in events]
+        self._attempts.update(keys)
+
+        has_transaction = consumer._handlers.needs_transaction(events[0])
+        async with atomic(self._tx, self._is_async) if has_transaction else nullcontext():
+            await run_handler(consumer, self._tx, attempts)
+        self._applied.update(keys)

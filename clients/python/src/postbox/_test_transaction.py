@@ -25,14 +25,17 @@ _ENDED = (
 )
 
 
-async def run_handler(consumer: AnyConsumer, tx: Any, event: ReceivedEvent) -> None:
+async def run_handler(consumer: AnyConsumer, tx: Any, events: list[ReceivedEvent]) -> None:
+    """Only a handler that takes a list gets several events."""
+    [call] = consumer._handlers.calls_for(events)
+
     package = None if isinstance(tx, NonCallableMock) else package_of(tx)
     has_sessions = package == "sqlalchemy" and not consumer._database._is_thread_local
     scope = consumer._database._scope if has_sessions else Scope()
 
-    if not consumer._handlers.needs_transaction(event):
+    if not consumer._handlers.needs_transaction(events[0]):
         async with scope.without_transaction(tx):
-            return await in_context(copy_context(), consumer._handlers.handle(None, event))
+            return await in_context(copy_context(), consumer._handlers.handle(None, call))
 
     async with (
         scope.handle_for(tx) as given,
@@ -40,7 +43,7 @@ async def run_handler(consumer: AnyConsumer, tx: Any, event: ReceivedEvent) -> N
         scope.in_transaction(lambda: handle),
     ):
         context = copy_context()
-        await in_context(context, consumer._handlers.handle(handle, event))
+        await in_context(context, consumer._handlers.handle(handle, call))
         if package == "sqlalchemy" and hasattr(handle, "flush"):
             await in_context(context, _flush(handle))
 

@@ -1,16 +1,16 @@
 """Runs a worker's own statements directly on the driver's connection, below any ORM and its guard."""
 
 import inspect
+import re
 import sys
-from abc import abstractmethod
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager, closing
 from typing import Any
-from uuid import UUID
 
-from postbox._executor import Dialect, Executor, Placeholder, Rows, render
-from postbox._sqlstate import typed_error
+from postbox._executor import Dialect, Executor, Placeholder, Rows, render, with_typed_errors
 from postbox._versions import private
+
+_UUID = re.compile("[-0-9a-f]{36}")
 
 
 async def resolved(result: Any) -> Any:
@@ -18,14 +18,37 @@ async def resolved(result: Any) -> Any:
     return await result if inspect.isawaitable(result) else result
 
 
+def _script_of(schema: str, statements: Sequence[str], lease_id: str) -> str:
+    """PostgreSQL takes several statements only without parameters. A UUID is safe to write into the text."""
+    if not _UUID.fullmatch(lease_id):
+        raise ValueError(f"the lease's id {lease_id!r} is not a UUID; hint: run `postbox migrate`")
+    return render("; ".join(statements), schema, "postgres", "%s") % f"'{lease_id}'"
+
+
 class Wire(Executor):
-    # Whether `execute` takes several statements. It then returns the last rows.
-    takes_scripts = False
+    # Whether `run_all` takes one round trip, because the driver writes the values into the statements.
+    binds_on_client = False
     # Whether the connection to MySQL has a character set that lacks some characters.
     is_lossy = False
 
     def __init__(self, connection: Any) -> None:
         self.connection = connection
+
+    async def run_all(self, schema: str, statements: Sequence[str], *values: object) -> Rows:
+        """Runs statements of the queue, of which at most one takes values. Returns the last rows."""
+        last: Rows = ()
+        for statement in ["; ".join(statements)] if self.binds_on_client else statements:
+            rows, _ = await self.run(schema, "queue", statement, values if "?" in statement else ())
+            last = rows or last
+        return last
+
+    async def run_for_lease(self, schema: str, statements: Sequence[str], lease_id: str) -> Rows:
+        """`run_all` for the statements around each handler. On PostgreSQL, a driver may skip their rows."""
+        return await self.run_all(schema, statements, lease_id)
+
+    async def fetch_binary(self, schema: str, statement: str, *values: object) -> Rows:
+        """Runs a query of the queue, and reads its rows in binary if the driver allows that."""
+        return await self.run_all(schema, [statement], *values)
 
     async def set_autocommit(self, is_on: bool) -> bool:
         """Returns the previous mode. Does nothing if the driver never begins a transaction by itself."""
@@ -43,26 +66,10 @@ class Wire(Executor):
         await self.set_autocommit(previous)
 
 
-class ScriptWire(Wire):
-    """Can send several statements to PostgreSQL in one round trip, without a cursor."""
+class PsycopgWire(Wire):
+    """Prepares nothing, because a pooler's next session would lack the statement."""
 
-    async def send(self, schema: str, template: str, value: UUID) -> None:
-        """`template` is as for `run`, with one value. A UUID is safe to write into the statement."""
-        try:
-            await self._send(render(template, schema, "postgres", "%s") % f"'{value}'")
-        except Exception as error:
-            if typed := typed_error(error, "queue", False):
-                raise typed from error
-            raise
-
-    @abstractmethod
-    async def _send(self, script: str) -> None: ...
-
-
-class PsycopgWire(ScriptWire):
-    """Binds values on the client, which allows scripts and prepares nothing."""
-
-    takes_scripts = True
+    binds_on_client = True
 
     def __init__(self, connection: Any) -> None:
         super().__init__(connection)
@@ -81,7 +88,25 @@ class PsycopgWire(ScriptWire):
             if not cursor.nextset():
                 return rows, 0
 
+    async def fetch_binary(self, schema: str, statement: str, *values: object) -> Rows:
+        """Only a cursor that binds on the server can ask for binary rows."""
+        cls = self._psycopg.AsyncCursor if self.is_async else self._psycopg.Cursor
+        cursor = cls(self.connection, row_factory=self._psycopg.rows.tuple_row)
+
+        async def fetch() -> Rows:
+            sql = render(statement, schema, self.dialect, self.placeholder)
+            await resolved(cursor.execute(sql, values, prepare=False, binary=True))
+            rows: Rows = await resolved(cursor.fetchall())
+            return rows
+
+        return await with_typed_errors(fetch(), "queue")
+
+    async def run_for_lease(self, schema: str, statements: Sequence[str], lease_id: str) -> Rows:
+        await with_typed_errors(self._send(_script_of(schema, statements, lease_id)), "queue")
+        return ()
+
     async def _send(self, script: str) -> None:
+        """A cursor would cost more than the rest of the round trip."""
         connection = self.connection
         if self.is_async:
             async with connection.lock:
@@ -118,14 +143,15 @@ class PsycopgWire(ScriptWire):
         return previous
 
 
-class AsyncpgWire(ScriptWire):
+class AsyncpgWire(Wire):
     placeholder = "$1"
 
     async def execute(self, sql: str, values: Sequence[object]) -> tuple[Rows, int]:
         return await self.connection.fetch(sql, *values), 0
 
-    async def _send(self, script: str) -> None:
-        await self.connection.execute(script)
+    async def run_for_lease(self, schema: str, statements: Sequence[str], lease_id: str) -> Rows:
+        await with_typed_errors(self.connection.execute(_script_of(schema, statements, lease_id)), "queue")
+        return ()
 
 
 class DbApiWire(Wire):

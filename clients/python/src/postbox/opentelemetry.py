@@ -7,10 +7,14 @@ from contextlib import contextmanager
 from typing import Any
 
 from opentelemetry import metrics, trace
+from opentelemetry.context import Context
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from postbox._context import trace_headers
 from postbox._event import ReceivedEvent
 from postbox._inspection import describe, is_a, printable
 from postbox._worker.consumer import AnyConsumer, AsyncConsumer
+from postbox._worker.handlers import Call
 
 __all__ = ["instrument"]
 
@@ -27,14 +31,34 @@ def instrument(
 ) -> None:
     """Adds middleware that gives each handler call a consumer span in its event's trace.
 
-    It also records the histogram `messaging.process.duration`, in seconds. The providers default to the global ones.
+    The span of a handler that takes a list begins a new trace, and has a link to the trace of each event.
+
+    The middleware also records the histogram `messaging.process.duration`, in seconds. The providers default to the
+    global ones.
     """
     tracer = trace.get_tracer("postbox", tracer_provider=tracer_provider)
     meter = metrics.get_meter("postbox", meter_provider=meter_provider)
     telemetry = _Telemetry(consumer._settings.consumer, tracer, meter)
 
     middleware = telemetry.around_async if isinstance(consumer, AsyncConsumer) else telemetry.around
-    consumer._handlers.add_middleware(middleware, needs_transaction=False)
+    consumer._handlers.add_middleware(middleware, is_applications=False)
+
+
+def _subject_of(call: Call) -> dict[str, str | int]:
+    if call.elements is None:
+        return {"messaging.message.id": call.events[0].event_id}
+    return {"messaging.batch.message_count": len(call.events)}
+
+
+def _links_to(events: list[ReceivedEvent]) -> list[trace.Link]:
+    """An event that was published outside a trace gets no link."""
+    links = []
+    for event in events:
+        extracted = TraceContextTextMapPropagator().extract(trace_headers(event.headers), Context())
+        publisher = trace.get_current_span(extracted).get_span_context()
+        if publisher.is_valid:
+            links.append(trace.Link(publisher, {"messaging.message.id": event.event_id}))
+    return links
 
 
 class _Telemetry:
@@ -46,16 +70,16 @@ class _Telemetry:
         options: dict[str, Any] = {_BUCKETS_OPTION: _BUCKETS_S} if takes_buckets else {}
         self._duration = meter.create_histogram("messaging.process.duration", "s", "A handler's duration", **options)
 
-    def around(self, _tx: object, event: ReceivedEvent, call_next: Callable[[], None]) -> None:
-        with self._measured(event):
+    def around(self, _tx: object, call: Call, call_next: Callable[[], None]) -> None:
+        with self._measured(call):
             call_next()
 
-    async def around_async(self, _tx: object, event: ReceivedEvent, call_next: Callable[[], Awaitable[None]]) -> None:
-        with self._measured(event):
+    async def around_async(self, _tx: object, call: Call, call_next: Callable[[], Awaitable[None]]) -> None:
+        with self._measured(call):
             await call_next()
 
     @contextmanager
-    def _measured(self, event: ReceivedEvent) -> Iterator[None]:
+    def _measured(self, call: Call) -> Iterator[None]:
         """Suppresses the error, because the SDK may fail to print it. The worker still raises it afterwards."""
         attributes = {
             "messaging.system": "postbox",
@@ -67,7 +91,8 @@ class _Telemetry:
         with self._tracer.start_as_current_span(
             f"process {self._consumer}",
             kind=trace.SpanKind.CONSUMER,
-            attributes=attributes | {"messaging.operation.type": "process", "messaging.message.id": event.event_id},
+            attributes={**attributes, "messaging.operation.type": "process", **_subject_of(call)},
+            links=[] if call.elements is None else _links_to(call.events),
         ) as span:
             try:
                 yield

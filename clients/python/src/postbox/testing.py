@@ -44,6 +44,7 @@ def handle[Tx](consumer: Consumer[Tx], tx: Tx, event: Event | TypedEvent | Recei
 
     `tx` may be a mock. The handler's exceptions reach you. `NotInTransaction` means that the handler has ended the
     transaction, or has swallowed an error that aborted it. A type without a handler is ignored, as in production.
+    A handler that takes a list gets a list of this one event.
     """
     run_blocking(_handle(consumer, tx, event))
 
@@ -78,6 +79,7 @@ class TestRelay:
         """Delivers and returns the events that are due, including those that the handlers publish.
 
         A handler's exception reaches you. Its writes are undone, and the next call retries its event.
+        A handler that takes a list gets the due events in lists of up to `batch`, and a list is retried as a whole.
         """
         return run_blocking(self._relay.drain())
 
@@ -112,7 +114,7 @@ async def _handle(consumer: AnyConsumer, tx: Any, event: Event | TypedEvent | Re
     if not consumer._handlers.takes(received.event_type):
         return
 
-    await unwrapped(run_handler(consumer, tx, received))
+    await unwrapped(run_handler(consumer, tx, [received]))
 
 
 async def _published(db: Executor, schema: str) -> list[ReceivedEvent]:

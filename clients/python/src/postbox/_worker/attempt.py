@@ -4,12 +4,12 @@ import asyncio
 import os
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import nullcontext
 from contextvars import Context, copy_context
 from datetime import timedelta
 from functools import partial
-from itertools import groupby
+from itertools import filterfalse, groupby
 from time import monotonic
 from typing import Any
 
@@ -24,6 +24,8 @@ from postbox._repeats import repeating
 from postbox._stepping import in_context
 from postbox._worker.carrier import unwrapped
 from postbox._worker.failure import is_pause
+from postbox._worker.failure_log import name_of
+from postbox._worker.handlers import Call
 from postbox._worker.lease import Lease
 from postbox._worker.progress import Progress, Stage
 from postbox._worker.run import Run, log
@@ -34,19 +36,18 @@ type _Code = Callable[[], Coroutine[Any, Any, None]]
 class Attempt:
     def __init__(self, run: Run, lease: Lease, progress: Progress) -> None:
         self._run = run
-        self._progress = progress
+        self.progress = progress
+        progress.start_attempt()
         self.lease = lease
         self.started_at = monotonic()
-        # The last stage that has started. After a failure, it is the one that has failed.
-        self.stage: Stage = "connect"
-        # The event whose handler or callback has started last.
-        self.event = lease.events[0]
+        # The events whose handler or callback has started last. Only a list has several.
+        self.events = lease.events if run.handlers.takes_lists else lease.events[:1]
         self.is_applied = False
         self.cancellation = threading.Event()
         # Whether the handler was cancelled during a statement outside its transaction, where no probe is possible.
         self.was_outside = False
         # The application's code that still waits for the commit.
-        self.callbacks: deque[tuple[ReceivedEvent, Context, Callable[[], None]]] = deque()
+        self.callbacks: deque[tuple[list[ReceivedEvent], Context, Callable[[], None]]] = deque()
 
     async def apply_in_transaction(self, borrowed: Borrowed) -> BaseException | None:
         """Returns the error of the stage that has failed, and leaves the rollback to the caller."""
@@ -55,7 +56,7 @@ class Attempt:
         except Exception as raised:
             error = raised
 
-        self._progress.end()
+        self.progress.end()
         return error
 
     async def _transaction(self, borrowed: Borrowed) -> BaseException | None:
@@ -97,41 +98,47 @@ class Attempt:
             error = await self._call_handlers(self._handle_without_transaction)
             self.is_applied = error is None
 
-        self._progress.end()
+        self.progress.end()
         if self.is_applied:
             self._run.held.done.append(self.lease.id)
         return error
 
     def _start(self, stage: Stage) -> None:
-        self._progress.start(stage, self.lease.id)
-        self.stage = stage
+        self.progress.start(stage, self.lease.id)
 
     async def _handle_without_transaction(self) -> None:
-        if not self.lease.is_repeat(self.event):
+        for call in self._run.handlers.calls_for(filterfalse(self.lease.is_repeat, self.lease.events)):
+            self.events = call.events
             async with self._run.database._scope.without_transaction():
-                await in_context(copy_context(), self._run.handlers.handle(None, self.event))
+                await in_context(copy_context(), self._run.handlers.handle(None, call))
 
     async def _handle(self, link: Link[Any], tx: Any) -> None:
         try:
+            # A list is decoded as a whole before the handler gets any part of it.
+            parts = [
+                (is_repeat, self._run.handlers.calls_for(events))
+                for is_repeat, events in groupby(self.lease.events, self.lease.is_repeat)
+            ]
+
             async with self._run.database._scope.in_transaction(lambda: tx):
                 with link.around_handler(), watching(tx, link.driver, link.guard):
-                    for is_repeat, events in groupby(self.lease.events, self.lease.is_repeat):
+                    for is_repeat, calls in parts:
                         with repeating(tx, link.driver, link.guard) if is_repeat else nullcontext():
-                            await self._handle_and_flush(link, tx, events)
+                            await self._handle_and_flush(link, tx, calls)
             link.guard.raise_refusal()
         finally:
             link.revoke()
 
-    async def _handle_and_flush(self, link: Link[Any], tx: Any, events: Iterable[ReceivedEvent]) -> None:
+    async def _handle_and_flush(self, link: Link[Any], tx: Any, calls: Sequence[Call]) -> None:
         """An ORM's flush hooks may publish, so repeats and first deliveries never share a flush."""
-        for event in events:
+        for call in calls:
             link.guard.check()  # a cancelled batch starts no further handler
-            self.event = event
+            self.events = call.events
             context = copy_context()  # what a handler sets must not reach the next event
-            await in_context(context, self._run.handlers.handle(tx, event))
+            await in_context(context, self._run.handlers.handle(tx, call))
 
             if callbacks := link.take_callbacks():
-                self.callbacks.append((event, context, callbacks))
+                self.callbacks.append((call.events, context, callbacks))
 
         await in_context(context, link.flush())  # an ORM's hooks may read what the handler has set
 
@@ -141,7 +148,7 @@ class Attempt:
 
         while self.callbacks:
             self._start("callback")
-            self.event, context, callbacks = self.callbacks.popleft()
+            self.events, context, callbacks = self.callbacks.popleft()
 
             if (error := await self._call(partial(_called, context, callbacks))) is not None:
                 self.warn_of_callback(error)
@@ -167,7 +174,7 @@ class Attempt:
         else:
             error = await self._caught(code)
 
-        self._progress.end()
+        self.progress.end()
         return error
 
     async def _in_own_task(self, code: _Code) -> BaseException | None:
@@ -204,7 +211,7 @@ class Attempt:
 
     def warn(self, message: str, error: BaseException | None = None) -> None:
         consumer = self._run.settings.consumer
-        log.warning("consumer %s, event %s: %s", consumer, self.event.event_id, message, exc_info=error)
+        log.warning("consumer %s, %s: %s", consumer, name_of(self.events), message, exc_info=error)
 
 
 async def _called(context: Context, function: Callable[[], None]) -> None:

@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import nullcontext
 from contextvars import copy_context
+from dataclasses import replace
 from datetime import timedelta
-from typing import Any, Literal, overload
+from typing import Any, Literal, Never, overload
 
 from postbox._codec import codec_of
 from postbox._database import AsyncDatabase, Database
@@ -28,6 +29,22 @@ _STATEMENT_TIMEOUT = timedelta(seconds=30)
 _WARN_AFTER = timedelta(seconds=60)
 # With the five seconds that follow it, this stays below the 30 seconds that Kubernetes allows.
 _SHUTDOWN_TIMEOUT = timedelta(seconds=20)
+_LIST_BATCH = 100
+
+type _Decorator[Function] = Callable[[Function], Function]
+type _Typed[E] = tuple[E, ReceivedEvent]
+
+
+def _key_and_class(
+    event: type[TypedEvent] | str, schema_version: int = 1
+) -> tuple[tuple[str, int], type[TypedEvent] | None]:
+    """`schema_version` applies to the name of an event type. A class has its own."""
+    if isinstance(event, str):
+        return (event, schema_version), None
+
+    declared = declaration_of(event)
+    codec_of(event)  # refuses a field's type now, instead of at the first event
+    return (declared.event_type, declared.schema_version), event
 
 
 class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
@@ -43,7 +60,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         order: Literal["arrival", "none"] | None = None,
         schema: str | None = None,
         concurrency: int | None = None,
-        batch: int = 1,
+        batch: int | None = None,
         poll_interval: timedelta = _POLL_INTERVAL,
         listen: bool = True,
         own_session: bool = False,
@@ -70,9 +87,9 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         for a listed type, its events wait, and step aside after five minutes. They return when a worker has a handler.
 
         `concurrency` handlers run at once. The default is 8, or fewer if the consumer's share of its pool is smaller.
-        The workers of a pool leave one of its connections free. Up to `batch` events share a transaction.
-        `poll_interval` is the longest time between two looks at an empty queue. Operators see the worker under `name`,
-        which is `HOST:PID` by default.
+        The workers of a pool leave one of its connections free. Up to `batch` events share a transaction. The default
+        is 1, or 100 for a handler that takes a list. `poll_interval` is the longest time between two looks at an empty
+        queue. Operators see the worker under `name`, which is `HOST:PID` by default.
 
         With `listen`, an idle worker waits for PostgreSQL's notifications if its connection is direct. Behind a pooler
         it only polls, unless `own_session` states that every connection has a server session of its own. Set that
@@ -98,7 +115,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
             name=name,
             concurrency=_CONCURRENCY if concurrency is None else concurrency,
             fits_pool=concurrency is None,
-            batch=batch,
+            batch=1 if batch is None else batch,
             listen=listen,
             own_session=own_session,
             poll_interval_s=poll_interval.total_seconds(),
@@ -107,6 +124,7 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
             warn_after_s=warn_after.total_seconds(),
             shutdown_timeout_s=None if shutdown_timeout is None else shutdown_timeout.total_seconds(),
         )
+        self._is_batch_set = batch is not None
         self._handlers = Handlers(self._is_async)
         self._runs: list[Run] = []
         self._is_stopping = False
@@ -147,19 +165,115 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         When `postbox consumers rebuild` repeats an event, `publish` in `tx` stores nothing, and a handler without a
         transaction is not called.
         """
-        if without_transaction and self._settings.batch > 1:
-            raise ValueError("a handler without a transaction cannot run in a batch; hint: remove the option `batch`")
+        if without_transaction and self._is_batch_set and self._settings.batch > 1:
+            raise ValueError(
+                "a handler without a transaction cannot run in a batch; hint: remove the option `batch`, or use "
+                "`on_batch`"
+            )
 
-        cls = None
-        if isinstance(event, str):
-            key = (event, schema_version)
-        else:
-            cls = event
-            declared = declaration_of(cls)
-            key = (declared.event_type, declared.schema_version)
-            codec_of(cls)  # refuses a field's type now, instead of at the first event
-
+        key, cls = _key_and_class(event, schema_version)
         return lambda function: self._add(key, Handler(function, cls, not without_transaction))
+
+    # The elements have precise types for up to four event types, because mypy would join those of `*events`.
+    # The overloads for a mix of classes and names overlap the earlier ones, which win.
+    @overload
+    def on_batch(  # type: ignore[overload-overlap]
+        self, a: str, /, *others: str, without_transaction: Literal[False] = False
+    ) -> _Decorator[Callable[[Tx, list[ReceivedEvent]], Result]]: ...
+
+    @overload
+    def on_batch[A: TypedEvent, B: TypedEvent = Never, C: TypedEvent = Never, D: TypedEvent = Never](  # type: ignore[overload-overlap]
+        self,
+        a: type[A],
+        b: type[B] = ...,
+        c: type[C] = ...,
+        d: type[D] = ...,
+        /,
+        *,
+        without_transaction: Literal[False] = False,
+    ) -> _Decorator[Callable[[Tx, list[_Typed[A | B | C | D]]], Result]]: ...
+
+    @overload
+    def on_batch[A: TypedEvent = Never, B: TypedEvent = Never, C: TypedEvent = Never, D: TypedEvent = Never](
+        self,
+        a: type[A] | str,
+        b: type[B] | str = ...,
+        c: type[C] | str = ...,
+        d: type[D] | str = ...,
+        /,
+        *,
+        without_transaction: Literal[False] = False,
+    ) -> _Decorator[Callable[[Tx, list[_Typed[A | B | C | D] | ReceivedEvent]], Result]]: ...
+
+    @overload
+    def on_batch(
+        self, a: type[TypedEvent] | str, /, *others: type[TypedEvent] | str, without_transaction: Literal[False] = False
+    ) -> _Decorator[Callable[[Tx, list[Any]], Result]]: ...
+
+    @overload
+    def on_batch(  # type: ignore[overload-overlap]
+        self, a: str, /, *others: str, without_transaction: Literal[True]
+    ) -> _Decorator[Callable[[list[ReceivedEvent]], Result]]: ...
+
+    @overload
+    def on_batch[A: TypedEvent, B: TypedEvent = Never, C: TypedEvent = Never, D: TypedEvent = Never](  # type: ignore[overload-overlap]
+        self, a: type[A], b: type[B] = ..., c: type[C] = ..., d: type[D] = ..., /, *, without_transaction: Literal[True]
+    ) -> _Decorator[Callable[[list[_Typed[A | B | C | D]]], Result]]: ...
+
+    @overload
+    def on_batch[A: TypedEvent = Never, B: TypedEvent = Never, C: TypedEvent = Never, D: TypedEvent = Never](
+        self,
+        a: type[A] | str,
+        b: type[B] | str = ...,
+        c: type[C] | str = ...,
+        d: type[D] | str = ...,
+        /,
+        *,
+        without_transaction: Literal[True],
+    ) -> _Decorator[Callable[[list[_Typed[A | B | C | D] | ReceivedEvent]], Result]]: ...
+
+    @overload
+    def on_batch(
+        self, a: type[TypedEvent] | str, /, *others: type[TypedEvent] | str, without_transaction: Literal[True]
+    ) -> _Decorator[Callable[[list[Any]], Result]]: ...
+
+    def on_batch(self, *events: type[TypedEvent] | str, without_transaction: bool = False) -> Callable[[Any], Any]:
+        """A decorator that registers a handler which takes a list of events, of one or more types.
+
+            @consumer.on_batch(OrderPlaced)
+            def bill(tx: psycopg.Connection, events: list[tuple[OrderPlaced, postbox.ReceivedEvent]]) -> None:
+                tx.execute("INSERT INTO invoices SELECT unnest(%s::bigint[])", [[order.id for order, _ in events]])
+
+        The handler takes `(tx, events)`. For a typed event, the element is the tuple `(payload, event)`. For the name
+        of an event type, which stands for its schema version 1, the element is the `ReceivedEvent`. The list has up to
+        `batch` events that are ready, and each aggregate's events are in order. If the handler fails, each event comes
+        again in a list of its own, and only then uses attempts. `TryLater` delays the whole list.
+
+        With `without_transaction`, the handler takes only `(events)`. After a failure or a crash, it gets all events
+        of the list again, so its calls must be idempotent.
+
+        Raises `ValueError` if a type is named twice, or if the consumer has another handler or middleware.
+        """
+        if not events:
+            raise ValueError("`on_batch` has no event type; hint: name at least one, as in `on_batch(OrderPlaced)`")
+
+        classes: dict[Key, type[TypedEvent] | None] = {}
+        for key, cls in map(_key_and_class, events):
+            if key in classes:
+                raise ValueError(f"`on_batch` names {key[0]!r} version {key[1]} twice; hint: name each type once")
+            classes[key] = cls
+
+        def register(function: Any) -> Any:
+            self._refuse_if_running()
+            self._handlers.add_for_lists(
+                {key: Handler(function, cls, not without_transaction) for key, cls in classes.items()}
+            )
+
+            if not self._is_batch_set:
+                self._settings = replace(self._settings, batch=_LIST_BATCH)
+            return function
+
+        return register
 
     def fallback(self, handler: Callable[[Tx, ReceivedEvent], Result]) -> Callable[[Tx, ReceivedEvent], Result]:
         """A decorator that registers the handler of all other event types.
@@ -171,11 +285,13 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         return handler
 
     def _add(self, key: Key, handler: Handler) -> Any:
-        if self._runs:
-            raise RuntimeError("the consumer has declared its event types; hint: add all handlers before `run`")
-
+        self._refuse_if_running()
         self._handlers.add(key, handler)
         return handler.function
+
+    def _refuse_if_running(self) -> None:
+        if self._runs:
+            raise RuntimeError("the consumer has declared its event types; hint: add all handlers before `run`")
 
     def middleware(
         self, middleware: Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]
@@ -183,7 +299,8 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         """A decorator for a function that wraps each handler call, inside its transaction. The first is the outermost.
 
         The function takes `(tx, event, call_next)`. It may raise another error than the handler's, but not suppress it.
-        A second call of `call_next` raises an error, and does not run the handler again.
+        A second call of `call_next` raises an error, and does not run the handler again. A handler that takes a
+        list cannot have middleware.
         """
         self._handlers.add_middleware(middleware)
         return middleware

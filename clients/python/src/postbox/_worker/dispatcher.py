@@ -5,6 +5,7 @@ import logging
 from collections import deque
 from contextlib import nullcontext, suppress
 from datetime import timedelta
+from functools import partial
 from math import inf
 from time import monotonic
 
@@ -51,7 +52,8 @@ class Dispatcher:
         self._has_dropped = False
         # The wait that the last reply has named, or 0. While the worker listens, a commit does not end that wait.
         self._quiet_s = 0.0
-        self._slots: set[Slot] = set()
+        # The running slots, each with the task that watches it.
+        self.slots: dict[Slot, asyncio.Task[None]] = {}
         self._checked_at = -inf
         self._ended_frozen_at = -inf
         self._expiry: asyncio.TimerHandle | None = None
@@ -164,7 +166,7 @@ class Dispatcher:
         return 0 if wants_none else run.held.wanted(monotonic())
 
     def _steps(self, stage: Stage) -> dict[Slot, Step]:
-        return {slot: step for slot in self._slots if (step := slot.step) and step.stage == stage}
+        return {slot: step for slot in self.slots if (step := slot.step) and step.stage == stage}
 
     async def _dispatch(self, line: Line) -> None:
         run = self._run
@@ -176,6 +178,9 @@ class Dispatcher:
 
         began_at = monotonic()
         request = self._request(began_at)
+
+        # If the reply is lost, the next call returns its leases at once. A run until empty would end without them.
+        self._has_dropped |= request.leases_max > 0
         reply = await line.call(run.queue.dispatch(line.link.wire, request))
 
         self._answered_at = monotonic()
@@ -263,16 +268,18 @@ class Dispatcher:
     def _fill_slots(self) -> None:
         run = self._run
         while run.may_start() and (lease := run.held.start_next(monotonic())):
-            task = asyncio.create_task(self._fill(Slot(run, lease)))
-            run.slot_tasks.add(task)
-            task.add_done_callback(run.slot_tasks.discard)
-            task.add_done_callback(run.check_task)
+            slot = Slot(run, lease)
+            task = asyncio.create_task(self._fill(slot))
+            self.slots[slot] = task
+            task.add_done_callback(partial(self._forget, slot))
+
+    def _forget(self, slot: Slot, task: asyncio.Task[None]) -> None:
+        del self.slots[slot]
+        self._run.check_task(task)
 
     async def _fill(self, slot: Slot) -> None:
         run = self._run
-        self._slots.add(slot)
         await slot.work()
-        self._slots.remove(slot)
 
         run.held.finish(slot.attempt.lease, monotonic())
         self._fill_slots()
@@ -306,6 +313,8 @@ class Dispatcher:
         elif sqlstate(error) == "PB011":
             log.warning("the consumer %s was removed, so its worker declares it again", run.settings.consumer)
             self._must_declare = True
+        elif sqlstate(error) == "PB009":
+            log.warning("the worker of %s drops a reply and asks again, because %s", run.settings.consumer, error)
         elif is_fatal(error):
             run.fail(error)
         else:

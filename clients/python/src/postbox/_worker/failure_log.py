@@ -8,6 +8,7 @@ import logging
 import re
 import traceback
 from collections import Counter
+from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -30,6 +31,12 @@ class _Key(NamedTuple):
     pattern: str = ""
 
 
+def name_of(events: Sequence[ReceivedEvent]) -> str:
+    """How the log names the events of one handler call."""
+    first = f"event {events[0].event_id}"
+    return first if len(events) == 1 else f"{first}, the first of a list of {len(events)}"
+
+
 class FailureLog:
     def __init__(self, consumer: str) -> None:
         name = consumer if re.fullmatch(r"\w[\w.-]*", consumer, re.ASCII) else "NAME"
@@ -39,7 +46,10 @@ class FailureLog:
         self._last_messages: dict[_Key, str] = {}
         self._ends_at = inf
 
-    def add(self, event: ReceivedEvent, message: str, error: BaseException | None, is_dead: bool, now: float) -> None:
+    def add(
+        self, events: Sequence[ReceivedEvent], message: str, error: BaseException | None, is_dead: bool, now: float
+    ) -> None:
+        event = events[0]
         self.tick(now)
         self._ends_at = min(self._ends_at, now + _WINDOW_S)
 
@@ -53,7 +63,7 @@ class FailureLog:
             return
 
         aggregate = _one_line(f"{event.aggregate_type}/{event.aggregate_id}")
-        subject = f"event {event.event_id}, type {event_type}, aggregate {aggregate}, attempt {event.attempts + 1}"
+        subject = f"{name_of(events)}, type {event_type}, aggregate {aggregate}, attempt {event.attempts + 1}"
         if is_dead:
             message += f"; the event is dead; {self._hint}"
         self._write(is_dead, subject, message, error if self._counts[key] == 1 else None)

@@ -1,14 +1,15 @@
-"""Finds an event's handler, and calls it through the middleware."""
+"""Finds the handler of an event or of a list of events, and calls it through the middleware."""
 
 import asyncio
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
 from postbox._call_site import warn_once
-from postbox._context import continuing
+from postbox._context import Continuation
 from postbox._declaration import Names
 from postbox._errors import PostboxError
 from postbox._event import ReceivedEvent, TypedEvent
@@ -18,11 +19,16 @@ from postbox._worker.failure import Unhandled
 
 # An event type and a schema version, or `None` for the fallback.
 Key = tuple[str, int] | None
-_Call = Callable[[], Coroutine[Any, Any, None]]
+_Inner = Callable[[], Coroutine[Any, Any, None]]
 
 _CALLED_TWICE = (
     "a middleware called `call_next` twice, which would repeat the handler's writes; hint: let the error of the first "
     "call pass, and the consumer retries the event"
+)
+_LIST_IS_ALONE = "a handler that takes a list must be its consumer's only handler; hint: create a further consumer"
+_LIST_HAS_NO_MIDDLEWARE = (
+    "middleware wraps the call for one event, so it cannot wrap a handler that takes a list; hint: move the "
+    "middleware's code into that handler"
 )
 
 
@@ -33,15 +39,27 @@ class Handler:
     has_transaction: bool = True
 
 
+@dataclass(slots=True)
+class Call:
+    """One call of a handler."""
+
+    events: list[ReceivedEvent]
+    # The argument of a handler that takes a list. A single event is decoded later, inside its middleware.
+    elements: list[object] | None = None
+
+
 class Handlers:
     def __init__(self, is_async: bool) -> None:
         self._is_async = is_async
         self._handlers: dict[Key, Handler] = {}
-        # Each function, and whether it needs a transaction.
+        # Each function, and whether it is the application's. Such middleware needs a transaction and a single event.
         self._middleware: list[tuple[Callable[..., Any], bool]] = []
         self.has_any_with_transaction = False
+        self.takes_lists = False
 
     def add(self, key: Key, handler: Handler) -> None:
+        if self.takes_lists:
+            raise ValueError(_LIST_IS_ALONE)
         if key in self._handlers:
             raise ValueError(f"the consumer already has a handler for {key or 'all other events'}")
 
@@ -49,11 +67,29 @@ class Handlers:
         self._handlers[key] = handler
         self.has_any_with_transaction |= handler.has_transaction
 
-    def add_middleware(self, middleware: Callable[..., Any], needs_transaction: bool = True) -> None:
+    def add_for_lists(self, handlers: dict[Key, Handler]) -> None:
+        """All entries have the same function, and each has the class of its own event type."""
+        if self._handlers:
+            raise ValueError(_LIST_IS_ALONE)
+        if any(is_applications for _, is_applications in self._middleware):
+            raise ValueError(_LIST_HAS_NO_MIDDLEWARE)
+
+        for key, handler in handlers.items():
+            self.add(key, handler)
+        self.takes_lists = True
+
+    def add_middleware(self, middleware: Callable[..., Any], is_applications: bool = True) -> None:
+        """The library's own middleware gets the `Call` in place of the event."""
+        if is_applications and self.takes_lists:
+            raise ValueError(_LIST_HAS_NO_MIDDLEWARE)
+
         self._check_kind(middleware)
-        self._middleware.append((middleware, needs_transaction))
+        self._middleware.append((middleware, is_applications))
 
     def needs_transaction(self, event: ReceivedEvent) -> bool:
+        if self.takes_lists:
+            return self.has_any_with_transaction
+
         handler = self._handlers.get((event.event_type, event.schema_version))
         return handler is None or handler.has_transaction
 
@@ -68,26 +104,54 @@ class Handlers:
         if inspect.iscoroutinefunction(function) and not self._is_async:
             raise TypeError("Consumer cannot run an async handler; hint: use AsyncConsumer")
 
-    async def handle(self, tx: Any, event: ReceivedEvent) -> None:
+    def calls_for(self, events: Iterable[ReceivedEvent]) -> Sequence[Call]:
+        """Raises an error if an event of a list has an unknown version, or a payload that does not fit its type."""
+        if not self.takes_lists:
+            return [Call([event]) for event in events]
+
+        listed = list(events)
+        if not listed:
+            return []
+
+        # An event's class may run the application's code, whose context variables must not reach the next call.
+        context = copy_context()
+        return [Call(listed, [context.run(self._element_of, event) for event in listed])]
+
+    def _element_of(self, event: ReceivedEvent) -> object:
+        cls = self._find(event).cls
+        return event if cls is None else (event.typed(cls), event)
+
+    async def handle(self, tx: Any, call: Call) -> None:
         """May raise the handler's error in a `Carrier`, which the caller removes outside its context managers."""
+        event = call.events[0]
         handler = self._find(event)
-        function = partial(handler.function, tx) if handler.has_transaction else handler.function
 
-        async def innermost() -> None:
-            await self._completed(function(event) if handler.cls is None else function(event.typed(handler.cls), event))
+        inner: _Inner = partial(self._call_handler, handler, tx, call)
+        for middleware, is_applications in reversed(self._middleware):
+            if handler.has_transaction or not is_applications:
+                inner = partial(self._around, partial(middleware, tx, event if is_applications else call), inner)
 
-        call: _Call = innermost
-        for middleware, needs_transaction in reversed(self._middleware):
-            if handler.has_transaction or not needs_transaction:
-                call = partial(self._around, partial(middleware, tx, event), call)
-
-        with continuing(event.headers):
+        # A list continues the trace and the correlation id of none of its events.
+        with Continuation({} if self.takes_lists else event.headers):
             try:
-                await call()
+                await inner()
             except Exception as error:
                 if needs_carrier(error):
                     raise Carrier(error) from None
                 raise
+
+    async def _call_handler(self, handler: Handler, tx: Any, call: Call) -> None:
+        event = call.events[0]
+        arguments = [tx] if handler.has_transaction else []
+
+        if call.elements is not None:
+            arguments.append(call.elements)
+        elif handler.cls is not None:
+            arguments += [event.typed(handler.cls), event]
+        else:
+            arguments.append(event)
+
+        await self._completed(handler.function(*arguments))
 
     def _find(self, event: ReceivedEvent) -> Handler:
         found = self._handlers.get((event.event_type, event.schema_version))
@@ -102,7 +166,7 @@ class Handlers:
             "retry the event if it is dead"
         )
 
-    async def _around(self, middleware: Callable[..., Any], inner: _Call) -> None:
+    async def _around(self, middleware: Callable[..., Any], inner: _Inner) -> None:
         """Middleware may skip the handler or replace its error. It cannot repeat it, or hide its failure."""
         failures: list[BaseException] = []
         has_started = False
@@ -137,6 +201,9 @@ class Handlers:
     async def _completed(self, result: object) -> None:
         if self._is_async:
             result = await _awaited(result)
+        if result is None:
+            return
+
         if inspect.isawaitable(result) or inspect.isgenerator(result) or inspect.isasyncgen(result):
             raise TypeError("the handler returned work that has not run; hint: look for a missing `await` or a `yield`")
 

@@ -67,7 +67,8 @@ class Lines:
         self._fits_pool = settings.fits_pool
         self._needs_turns = needs_turns
         self._all: list[Line] = []
-        self._free_slots: list[Line] = []
+        # The lines that no slot uses at present.
+        self._free_lines: list[Line] = []
         self._closing: set[asyncio.Future[None]] = set()
         # By the driver's id, because an application's function may return the same connection each time.
         self._drivers: WeakValueDictionary[int, asyncio.Lock] = WeakValueDictionary()
@@ -113,9 +114,9 @@ class Lines:
         return self._all[-1]
 
     @contextmanager
-    def slot(self, has_transaction: bool) -> Iterator[Line]:
-        """Leaves the slots that keep a connection to the handlers that need one."""
-        free = self._free_slots
+    def reserve(self, has_transaction: bool) -> Iterator[Line]:
+        """Gives a slot a free line. Only a slot that runs transactions prefers a line that has kept its connection."""
+        free = self._free_lines
         if not free:
             free.append(self._new_line())
 
@@ -304,7 +305,7 @@ class Lines:
         return closing
 
     def _idle(self) -> list[Line]:
-        lines = [self.dispatcher, self.recorder, *self._free_slots]
+        lines = [self.dispatcher, self.recorder, *self._free_lines]
         return [line for line in lines if line.borrowed.is_open and not line.lock.locked()]
 
     def release_idle(self) -> None:

@@ -30,25 +30,46 @@ class Progress:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         self._is_given_up = False
-        self.step: Step | None = None
+        self._last: Step | None = None
+        self._is_running = False
+
+    @property
+    def step(self) -> Step | None:
+        """The step that is running."""
+        with self._lock:
+            return self._last if self._is_running else None
+
+    @property
+    def stage(self) -> Stage:
+        """The stage that the present attempt has started last. After a failure, it is the one that has failed."""
+        last = self._last
+        return "connect" if last is None else last.stage
+
+    def start_attempt(self) -> None:
+        """The previous attempt's last step must have ended."""
+        self._last = None
 
     def start(self, stage: Stage, lease_id: str) -> None:
         """Also ends the previous step."""
-        self._replace(Step(stage, lease_id, monotonic()))
-
-    def end(self) -> None:
-        self._replace(None)
-
-    def _replace(self, step: Step | None) -> None:
+        step = Step(stage, lease_id, monotonic())
         with self._lock:
             if self._is_given_up:
                 raise LeftBehind
-            self.step = step
+
+            self._last = step
+            self._is_running = True
+
+    def end(self) -> None:
+        with self._lock:
+            if self._is_given_up:
+                raise LeftBehind
+
+            self._is_running = False
 
     def give_up(self, step: Step) -> bool:
         """Returns false if the step has ended meanwhile, or was given up before."""
         with self._lock:
-            if self.step is not step or self._is_given_up:
+            if self._last is not step or not self._is_running or self._is_given_up:
                 return False
 
             self._is_given_up = True

@@ -15,7 +15,7 @@ from postbox._errors import NotInstalled
 from postbox._executor import Rows
 from postbox._mysql import OwnerUnknown, check_owner
 from postbox._sqlstate import lacks_routine, sqlstate
-from postbox._wire import ScriptWire, Wire
+from postbox._wire import Wire
 from postbox._worker.failure import Failure, Verdict
 from postbox._worker.lease import Lease, leases_of, named
 from postbox._worker.settings import Settings
@@ -25,6 +25,8 @@ WHERE current_setting('postbox.role', true) NOT IN ('', current_setting('role'))
 _BEGIN = {"postgres": ["SELECT @begin_lease(?)", "SAVEPOINT postbox_handler"], "mysql": ["CALL @begin_lease(?)"]}
 _FINISH = {"postgres": [_RESTORE_ROLE, "SELECT @finish_lease(?)"], "mysql": ["CALL @finish_lease(?)"]}
 _BEGIN_OWN = ["BEGIN ISOLATION LEVEL READ COMMITTED", "SET LOCAL lock_timeout = '5s'"]
+# PostgreSQL leaves larger payloads out of a dispatch's JSON, where they would be hexadecimal and copied many times.
+_INLINE_BYTES_MAX = 4096
 
 
 @dataclass(frozen=True)
@@ -104,7 +106,7 @@ class Queue:
             return [f"CALL @join_queue(?, ?, {claimant})", "COMMIT"]
 
         statement = "SELECT @join_queue(?, ?)::text"
-        if not wire.takes_scripts:
+        if not wire.binds_on_client:
             [[level]] = await self._run(wire, ["SHOW transaction_isolation"])
             if level == "read committed":
                 return [statement]
@@ -121,6 +123,7 @@ class Queue:
             "with_transaction": request.with_transaction,
             "without_transaction": request.without_transaction,
             "until_empty": request.until_empty,
+            "inline_max": _INLINE_BYTES_MAX if wire.dialect == "postgres" else None,
         }
         report_json = json.dumps({key: value for key, value in report.items() if value})
 
@@ -130,6 +133,8 @@ class Queue:
             rows = await self._call(wire, "CALL @dispatch_leases(?, ?, ?, ?, ?, ?, ?, ?)", *values)
 
         events = json.loads(rows[0][0]) if wire.dialect == "postgres" else named(rows[1:])
+        await self._add_large_payloads(wire, events)
+
         status = json.loads(rows[0][-1])
         return Reply(
             leases=leases_of(events),
@@ -141,6 +146,20 @@ class Queue:
             wait_s=status.get("wait_ms", 0) / 1000,
             warnings=status.get("warnings"),
         )
+
+    async def _add_large_payloads(self, wire: Wire, events: list[dict[str, Any]]) -> None:
+        """Raises an error unless each event gets its payload, because a handler would take it for a tombstone."""
+        lacking = [event for event in events if event.get("payload_key") is not None]
+        if not lacking:
+            return
+
+        statement = "SELECT payload FROM @read_payloads(?, ?)"
+        keys = json.dumps([event["payload_key"] for event in lacking])
+        async with wire.autocommitting():
+            rows = await wire.fetch_binary(self._settings.schema, statement, self._settings.consumer, keys)
+
+        for event, [payload] in zip(lacking, rows, strict=True):
+            event["payload"] = bytes(payload)
 
     @asynccontextmanager
     async def _unconverted(self, wire: Wire) -> AsyncIterator[None]:
@@ -158,7 +177,7 @@ class Queue:
     async def begin(self, link: Link[Any], lease: Lease) -> Any:
         """Returns the handler's handle."""
         tx = await link.begin()
-        await self._run_for(lease, link.wire, _BEGIN[link.wire.dialect])
+        await link.wire.run_for_lease(self._settings.schema, _BEGIN[link.wire.dialect], lease.id)
         return tx
 
     async def commit(self, link: Link[Any], lease: Lease) -> bool:
@@ -168,7 +187,7 @@ class Queue:
 
         statements = _FINISH[link.wire.dialect] + (["COMMIT"] if link.takes_commit else [])
         with link.guard.bypassed():
-            rows = await self._run_for(lease, link.wire, statements)
+            rows = await link.wire.run_for_lease(self._settings.schema, statements, lease.id)
 
         await link.commit()
         return link.wire.dialect == "postgres" or bool(rows[0][0])  # PostgreSQL refuses such a commit
@@ -187,22 +206,9 @@ class Queue:
     async def leave(self, wire: Wire, held: str) -> None:
         await self._call(wire, "CALL @leave_queue(?, ?, ?)", self._settings.consumer, self._worker, held)
 
-    async def _run_for(self, lease: Lease, wire: Wire, statements: list[str]) -> Rows:
-        """Runs statements whose only value is the lease. Returns rows only on MySQL."""
-        if not isinstance(wire, ScriptWire):
-            return await self._run(wire, statements, lease.id)
-
-        await wire.send(self._settings.schema, "; ".join(statements), uuid.UUID(lease.id))
-        return ()
-
     async def _call(self, wire: Wire, statement: str, *values: object) -> Rows:
         async with wire.autocommitting():
             return await self._run(wire, [statement], *values)
 
     async def _run(self, wire: Wire, statements: list[str], *values: object) -> Rows:
-        """At most one of the statements takes values. Returns the last rows."""
-        last: Rows = ()
-        for statement in ["; ".join(statements)] if wire.takes_scripts else statements:
-            rows, _ = await wire.run(self._settings.schema, "queue", statement, values if "?" in statement else ())
-            last = rows or last
-        return last
+        return await wire.run_all(self._settings.schema, statements, *values)

@@ -28,7 +28,7 @@ class Recovery:
 
     async def end_transaction(self, error: BaseException) -> Failure | None:
         """Returns the failure to record, unless the lease has committed."""
-        match self._attempt.stage:
+        match self._attempt.progress.stage:
             case "handler":
                 return await self._roll_back(error)
             case "commit":
@@ -43,7 +43,7 @@ class Recovery:
         """For an error that is not the handler's."""
         if self._attempt.is_applied:
             return None
-        if self._attempt.stage not in ("connect", "begin"):
+        if self._attempt.progress.stage not in ("connect", "begin"):
             return failure_of(error)
 
         if not isinstance(error, Exception) or is_fatal(error):
@@ -56,8 +56,8 @@ class Recovery:
         attempt = self._attempt
         attempt.warn_of_callback(error)
 
-        for event, _, _ in attempt.callbacks:
-            attempt.event = event
+        for events, _, _ in attempt.callbacks:
+            attempt.events = events
             attempt.warn("the event is applied, but its callbacks did not run, because an earlier one was cancelled")
 
     async def _after_failed_commit(self, error: BaseException) -> Failure:
@@ -91,9 +91,11 @@ class Recovery:
             await asyncio.sleep(_UNWIND_S)
 
         failure = failure_of(error, "ended" if has_ended else None)
-        if failure.kind == "later" and not is_cancelled:  # only this event of the batch waits
-            return replace(failure, code=self._attempt.event.event_id)
-        return failure
+        if failure.kind != "later" or is_cancelled:
+            return failure
+
+        # Only this event of a batch waits, but all events of a list do.
+        return replace(failure, code="" if self._run.handlers.takes_lists else self._attempt.events[0].event_id)
 
     async def _clean_up(self, is_sound: bool) -> None:
         line = self._line
@@ -147,4 +149,4 @@ class Recovery:
             message += f"; {verdict.note}"
 
         error = None if failure.kind == "unhandled" else failure.error
-        self._run.failure_log.add(self._attempt.event, message, error, verdict.is_dead, monotonic())
+        self._run.failure_log.add(self._attempt.events, message, error, verdict.is_dead, monotonic())

@@ -32,7 +32,6 @@ class Run:
         self.held = Held(settings.concurrency)
         self.pause = Pause()
         self.failure_log = FailureLog(settings.consumer)
-        self.slot_tasks: set[asyncio.Task[None]] = set()
         # Until then, no other worker can take the aggregate of a lease without a transaction.
         self.safe_until = -inf
         self.woken = asyncio.Event()

@@ -3,7 +3,7 @@
 import asyncio
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, Literal
 
 from postbox._borrowed import Borrowed
 from postbox._worker.attempt import Attempt
@@ -37,26 +37,36 @@ class Slot:
     async def work(self) -> None:
         """A lease that is neither applied nor ended here returns to the queue with the dispatcher's next call."""
         try:
-            with self._run.lines.slot(self.has_transaction) as line:
-                await (self._work_in_turn(line) if self.has_transaction else self._work_without_transaction(line))
+            with self._run.lines.reserve(self.has_transaction) as line:
+                if not self.has_transaction:
+                    return await self._work_without_transaction(line)
+
+                while await self._work_in_turn(line) == "borrow_again":
+                    pass
         finally:
             self._run.pause.record(self.attempt.lease.id, monotonic())
 
-    async def _work_in_turn(self, line: Line) -> None:
+    async def _work_in_turn(self, line: Line) -> Literal["done", "borrow_again"]:
         run = self._run
         async with run.lines.turn(run.stopping) as has_turn:
             if not has_turn or run.pause.covers(self.attempt.started_at):
-                return
+                return "done"
 
             try:
                 async with run.lines.borrow(line, has_turn=True):
                     error = await self._watch(line)
+
+                    # Between two attempts, the thread asks the pool directly. Only `Lines` can share a connection.
+                    if error is not None and self._progress.stage == "connect" and not line.is_spent:
+                        return "borrow_again"
+
                     failure = None if error is None else await Recovery(run, self.attempt, line).end_transaction(error)
             except Exception as unexpected:
                 failure = Recovery(run, self.attempt, line).failure_of_worker(unexpected)
 
             if failure is not None:
                 await Recovery(run, self.attempt, line).record(failure)
+            return "done"
 
     async def _work_without_transaction(self, line: Line) -> None:
         run = self._run
@@ -123,8 +133,6 @@ class Slot:
     def _leave_behind(self, line: Line) -> None:
         self._progress.abort()
         step = self._progress.step
-        if step is not None:
-            self.attempt.stage = step.stage  # the thread may not have noted it yet
 
         if step is not None and step.is_applications:
             is_busy = step.stage == "handler" and self.has_transaction and line.link.guard.is_busy

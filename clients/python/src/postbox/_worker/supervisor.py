@@ -1,6 +1,7 @@
 """Starts a run, and shuts it down within its deadline."""
 
 import asyncio
+from collections.abc import Callable
 
 from postbox._worker.dispatcher import Dispatcher
 from postbox._worker.run import Run
@@ -9,11 +10,17 @@ from postbox._worker.run import Run
 _RECORD_MAX_S = 4.0
 _CLOSE_MAX_S = 0.8
 
+type _Tasks = Callable[[], list[asyncio.Task[None]]]
+
 
 async def supervise(run: Run, until_empty: bool) -> None:
     """Cancelling this stops the run gracefully. Cancelling it again cancels the handlers."""
-    dispatcher = asyncio.create_task(Dispatcher(run, until_empty).work())
-    dispatcher.add_done_callback(run.check_task)
+    dispatcher = Dispatcher(run, until_empty)
+    dispatching = asyncio.create_task(dispatcher.work())
+    dispatching.add_done_callback(run.check_task)
+
+    def present_tasks() -> list[asyncio.Task[None]]:
+        return [dispatching, *dispatcher.slots.values()]
 
     outlasts_cancellation = False
     try:
@@ -23,11 +30,11 @@ async def supervise(run: Run, until_empty: bool) -> None:
         outlasts_cancellation = True
     finally:
         run.stop()
-        await _shut_down(run, dispatcher, outlasts_cancellation)
+        await _shut_down(run, present_tasks, outlasts_cancellation)
 
 
-async def _shut_down(run: Run, dispatcher: asyncio.Task[None], outlasts_cancellation: bool) -> None:
-    finished = asyncio.create_task(asyncio.wait([dispatcher, *run.slot_tasks], timeout=run.settings.shutdown_timeout_s))
+async def _shut_down(run: Run, present_tasks: _Tasks, outlasts_cancellation: bool) -> None:
+    finished = asyncio.create_task(asyncio.wait(present_tasks(), timeout=run.settings.shutdown_timeout_s))
 
     try:
         await asyncio.shield(finished)
@@ -38,14 +45,14 @@ async def _shut_down(run: Run, dispatcher: asyncio.Task[None], outlasts_cancella
     finally:
         finished.cancel()
         run.cancelling.set_result(None)
-        await _abort(run, dispatcher)
+        await _abort(run, present_tasks)
 
 
-async def _abort(run: Run, dispatcher: asyncio.Task[None]) -> None:
+async def _abort(run: Run, present_tasks: _Tasks) -> None:
     try:
-        await asyncio.wait([dispatcher, *run.slot_tasks], timeout=_RECORD_MAX_S)
+        await asyncio.wait(present_tasks(), timeout=_RECORD_MAX_S)
     finally:
-        tasks = [dispatcher, *run.slot_tasks]
+        tasks = present_tasks()
         for task in tasks:
             task.cancel()
 
