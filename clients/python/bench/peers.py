@@ -1,0 +1,104 @@
+"""Other job queues for Python, as contenders of `tasks bench-worker`. They have a virtual environment of their own.
+
+Each peer fills its own queue, may hold 200 jobs at once, and runs on uvloop. Its handlers share eight connections, and
+insert in transactions of their own. The peer has further connections for its queue.
+"""
+
+import asyncio
+import json
+from collections.abc import Iterator
+from itertools import batched
+from typing import Any
+
+import asyncpg
+import oban
+import oban.schema
+import pgqueuer
+import procrastinate
+import uvloop
+from psycopg_pool import AsyncConnectionPool
+
+from measure import CONNECTIONS, INSERT_NUMBERED, Round, asyncpg_pool, main
+
+JOBS_HELD_MAX = 200
+# Keeps a statement small enough, even with large payloads.
+JOBS_PER_INSERT = 100
+
+
+def portions(measured: Round) -> Iterator[int]:
+    """The number of jobs for each statement that fills a queue."""
+    return map(len, batched(range(measured.events), JOBS_PER_INSERT, strict=False))
+
+
+async def insert(measured: Round, pool: Any, job_id: object) -> None:
+    """All peers' handlers use asyncpg, which is the fastest driver."""
+    async with pool.acquire() as tx, tx.transaction():
+        await tx.execute(INSERT_NUMBERED, str(job_id))
+        measured.note_writes()
+
+
+async def run_pgqueuer(measured: Round) -> None:
+    connection = await asyncpg.connect(measured.url)
+    queries = pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection))
+    await queries.install()
+
+    for size in portions(measured):
+        await queries.enqueue(["order"] * size, [measured.new_payload() for _ in range(size)], [0] * size)
+    await connection.execute("ANALYZE")
+
+    manager = pgqueuer.QueueManager(queries)
+
+    @manager.entrypoint("order")
+    async def bill(job: pgqueuer.Job) -> None:
+        measured.note_call()
+        json.loads(job.payload or b"")
+        await insert(measured, pool, job.id)
+
+    measured.stop = manager.shutdown.set
+    async with asyncpg_pool(measured.url, CONNECTIONS) as pool:
+        await manager.run(batch_size=JOBS_HELD_MAX // 2, max_concurrent_tasks=JOBS_HELD_MAX)
+    await connection.close()
+
+
+async def run_procrastinate(measured: Round) -> None:
+    app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=measured.url, max_size=CONNECTIONS))
+
+    # Procrastinate has parsed the payload.
+    @app.task(name="order", pass_context=True)
+    async def bill(context: procrastinate.JobContext, text: str) -> None:
+        measured.note_call()
+        await insert(measured, pool, context.job.id)
+
+    async with app.open_async(), asyncpg_pool(measured.url, CONNECTIONS) as pool:
+        await app.schema_manager.apply_schema_async()
+        for size in portions(measured):
+            await bill.batch_defer_async(*(dict(measured.new_document()) for _ in range(size)))
+        await pool.execute("ANALYZE")
+
+        await app.run_worker_async(concurrency=JOBS_HELD_MAX, wait=False, delete_jobs="successful")
+
+
+async def run_oban(measured: Round) -> None:
+    has_ended = asyncio.Event()
+
+    # Oban has parsed the payload.
+    @oban.worker(queue="default")
+    class Bill:
+        async def process(self, job: oban.Job) -> None:
+            measured.note_call()
+            await insert(measured, pool, job.id)
+
+    own_pool = AsyncConnectionPool(measured.url, max_size=CONNECTIONS, open=False)
+    async with own_pool, asyncpg_pool(measured.url, CONNECTIONS) as pool:
+        await oban.schema.install(own_pool)
+        queue = oban.Oban(pool=own_pool, queues={"default": JOBS_HELD_MAX})
+        for size in portions(measured):
+            await queue.enqueue_many([Bill.new(measured.new_document()) for _ in range(size)])
+        await pool.execute("ANALYZE")
+
+        measured.stop = has_ended.set
+        async with queue:
+            await has_ended.wait()
+
+
+main({"pgqueuer": run_pgqueuer, "procrastinate": run_procrastinate, "oban": run_oban}, uvloop.run)
