@@ -55,10 +55,12 @@ func PayloadOf[E Typed](message *Message) (E, error) {
 		return value, newError(ErrBadMessage, "", problem,
 			message.Type, message.SchemaVersion, value, want.eventType, want.version)
 	}
-	if !json.Valid(message.Payload) || isNull(message.Payload) {
+
+	err := decodeJSON(message.Payload, &value)
+	if errors.Is(err, errNoValue) {
 		return value, newError(ErrBadMessage, "", "the payload of %q is missing, null or not JSON", message.Type)
 	}
-	if err := decodeJSON(message.Payload, &value); err != nil {
+	if err != nil {
 		if mismatch, ok := errors.AsType[*json.UnmarshalTypeError](err); ok {
 			mismatch.Field = withoutMapKeys(reflect.TypeFor[E](), mismatch.Field)
 		}

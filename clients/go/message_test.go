@@ -33,6 +33,29 @@ func TestAPayloadMustFitItsType(t *testing.T) {
 	}
 }
 
+func TestAPayloadThatIsNotJSONIsNamedAsSuch(t *testing.T) {
+	for _, payload := range []string{"", " null ", `{"value": 1`, `{"value": 1} 2`} {
+		message := postbox.Message{Type: "holding", SchemaVersion: 1, Payload: []byte(payload)}
+
+		Contains(t, fmt.Sprint(ErrorOf(postbox.PayloadOf[holding[int]](&message))), "missing, null or not JSON")
+		Contains(t, fmt.Sprint(ErrorOf(postbox.PayloadOf[holding[any]](&message))), "missing, null or not JSON")
+	}
+}
+
+func TestANestedInterfaceKeepsALargeInteger(t *testing.T) {
+	type tree struct {
+		Children []*tree
+		Labels   map[string][]any
+	}
+
+	const payload = `{"value": {"children": [{"labels": {"a": [9223372036854775807]}}]}}`
+	message := postbox.Message{Type: "holding", SchemaVersion: 1, Payload: []byte(payload)}
+	event := Must(postbox.PayloadOf[holding[tree]](&message))
+
+	Equal(t, fmt.Sprint(event.Value.Children[0].Labels), "map[a:[9223372036854775807]]")
+	Equal(t, string(message.Payload), payload)
+}
+
 func TestDecodeReadsTheHeadersOfNetHTTP(t *testing.T) {
 	header := http.Header{}
 	for name, value := range map[string]string{"event-id": "1", "webhook-id": "1", "correlation_id": "req-7"} {

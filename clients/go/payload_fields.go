@@ -3,7 +3,6 @@ package postbox
 // This file finds the values that a payload lacks, and that encoding/json would leave zero.
 
 import (
-	"bytes"
 	"cmp"
 	"encoding/json"
 	"encoding/json/jsontext"
@@ -22,6 +21,8 @@ type payloadShape struct {
 	// isCustom means that the type has its own UnmarshalJSON or UnmarshalJSONFrom.
 	isCustom   bool
 	isNullable bool
+	// needsNumbers means that a JSON number can reach an interface within the type.
+	needsNumbers bool
 	// fields is empty unless the type is a struct.
 	fields []payloadField
 }
@@ -57,17 +58,8 @@ func missingField(typ reflect.Type, payload []byte) string {
 		return ""
 	}
 
-	var value any
-	_ = decodeJSON(payload, &value) // all valid JSON fits
-
-	path, _ := missingIn(typ, value)
+	path, _ := missingIn(typ, outlineOf(payload))
 	return strings.TrimPrefix(path, ".")
-}
-
-func decodeJSON(payload []byte, target any) error {
-	decoder := json.NewDecoder(bytes.NewReader(payload))
-	decoder.UseNumber() // a value of the type any would otherwise round large integers
-	return decoder.Decode(target)
 }
 
 // withoutMapKeys ends the path of a [json.UnmarshalTypeError] at its first map key. A key is data, which must not reach
@@ -218,7 +210,8 @@ func shapeOf(typ reflect.Type) *payloadShape {
 	shape := &payloadShape{
 		isCustom: pointer.Implements(reflect.TypeFor[json.Unmarshaler]()) ||
 			pointer.Implements(reflect.TypeFor[jsonv2.UnmarshalerFrom]()),
-		isNullable: isNullable(typ),
+		isNullable:   isNullable(typ),
+		needsNumbers: reachesInterface(typ, map[reflect.Type]bool{}),
 	}
 	if typ.Kind() == reflect.Struct {
 		shape.fields = withoutHidden(fieldsOf(typ, payloadField{}, nil))

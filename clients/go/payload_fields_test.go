@@ -96,6 +96,12 @@ func TestANestedFieldMustBePresent(t *testing.T) {
 	lacks[category](t, `{"name": "a", "children": [{"name": "b", "children": [{}]}]}`, "value.children[0].children[0].name")
 }
 
+func TestKeysAreReadAsEncodingJSONReadsThem(t *testing.T) {
+	accepts[Item](t, `{"n\u0061me": "tea", "price": null, "price": 1}`)
+	accepts[Item](t, "{\"\xff\": [[], {}], \"name\": \"\xff\", \"price\": 1}")
+	lacks[Item](t, `{"name": "tea", "price": 1, "price": null}`, "value.price")
+}
+
 func TestANullElementNeedsATypeThatCanBeNull(t *testing.T) {
 	lacks[[]Item](t, "[null]", "value[0]")
 	lacks[map[string]int](t, `{"a": null}`, "value[*]")

@@ -1,11 +1,10 @@
 package postbox
 
 // PostgreSQL's statements. Every parameter has a cast, so that no driver or protocol mode has to guess its type or an
-// overload. JSON is passed as text, which keeps it byte for byte.
+// overload. JSON is passed as text or bytes, which keeps it byte for byte.
 
 import (
 	"context"
-	"encoding/json"
 
 	"postbox/internal/adapter"
 	"postbox/internal/inspect"
@@ -27,11 +26,13 @@ func newPostgres(schema string) *postgres {
 			CASE WHEN $13::boolean THEN clock_timestamp() ELSE timestamptz 'epoch' END
 				+ $12::bigint * interval '1 microsecond',
 			$14::boolean)`,
-		// The parameter is a JSON array that holds the arguments of publishOne for each event. PostgreSQL calls a
-		// volatile function in the select list after it has sorted the rows.
+		// batchArgs describes the parameters. PostgreSQL calls a volatile function in the select list after it has
+		// sorted the rows.
 		publishAll: `SELECT ` + schema + `.publish(
-			e->>0, e->>1, e->>2, (e->>3)::json, decode(e->>4, 'base64'), (e->>5)::jsonb, (e->>6)::uuid, (e->>7)::bigint,
-			(e->>8)::integer, e->>9, e->>10,
+			e->>0, e->>1, e->>2,
+			convert_from(substr($2::bytea, (e->3->>0)::integer, (e->3->>1)::integer), 'UTF8')::json,
+			substr($2::bytea, (e->4->>0)::integer, (e->4->>1)::integer),
+			(e->>5)::jsonb, (e->>6)::uuid, (e->>7)::bigint, (e->>8)::integer, e->>9, e->>10,
 			CASE WHEN (e->>12)::boolean THEN clock_timestamp() ELSE timestamptz 'epoch' END
 				+ (e->>11)::bigint * interval '1 microsecond',
 			(e->>13)::boolean)
@@ -50,15 +51,12 @@ func (p *postgres) call(function string, args ...any) adapter.Statement {
 func (p *postgres) publish(ctx context.Context, q adapter.Querier, rows []outboxRow) error {
 	var s adapter.Statement
 	if len(rows) == 1 {
-		s = statement(p.publishOne, publishArgs(&rows[0])...)
+		text, binary := rows[0].payloadArgs()
+		s = statement(p.publishOne, publishArgs(&rows[0], text, binary)...)
 	} else {
-		all := make([][]any, len(rows))
-		for i := range rows {
-			all[i] = publishArgs(&rows[i])
-		}
-		text, _ := json.Marshal(all) // statement arguments cannot fail
-		s = statement(p.publishAll, string(text))
+		s = statement(p.publishAll, batchArgs(rows)...)
 	}
+
 	_, err := q.Exec(ctx, s)
 	// The outbox has no unique key that an event can violate, so only the check of aggregate_seq raises this code.
 	if state, _ := inspect.ServerCode(err); state == "23505" {
@@ -67,8 +65,34 @@ func (p *postgres) publish(ctx context.Context, q adapter.Querier, rows []outbox
 	return err
 }
 
-func publishArgs(row *outboxRow) []any {
-	text, binary := row.payloadArgs()
+// batchArgs returns a JSON array with the arguments of publishOne for each event, and the bytes of all payloads. In the
+// array, a payload is its position and length in those bytes, so that it is neither escaped nor parsed as part of the array.
+func batchArgs(rows []outboxRow) []any {
+	size := 0
+	for i := range rows {
+		size += len(rows[i].payloadJSON) + len(rows[i].Binary)
+	}
+	payloads := make([]byte, 0, size) // nil would be NULL, and would turn an empty payload into a tombstone
+
+	locate := func(payload []byte) any {
+		if payload == nil {
+			return nil
+		}
+
+		position := len(payloads) + 1
+		payloads = append(payloads, payload...)
+		return []int{position, len(payload)}
+	}
+
+	events := make([][]any, len(rows))
+	for i := range rows {
+		row := &rows[i]
+		events[i] = publishArgs(row, locate(row.payloadJSON), locate(row.Binary))
+	}
+	return []any{plainJSON(events), payloads}
+}
+
+func publishArgs(row *outboxRow, text, binary any) []any {
 	micros, isRelative := row.available()
 	return []any{
 		row.AggregateType, row.AggregateID, row.Type, text, binary, row.headersJSON, row.ID, row.seqArg(),

@@ -80,6 +80,28 @@ func TestAvailableAtIsStored(t *testing.T) {
 	Equal(t, count, 3)
 }
 
+func TestEachEventOfABatchKeepsItsOwnPayload(t *testing.T) {
+	pool, pb := Connect(t, nil)
+	tx := Begin(t, pool)
+
+	text := `{ "a" : "é📦\u0000\\" }`
+	events := []postbox.Event{Marked(), Marked(), Marked(), Marked(), Marked()}
+	events[0].JSON = json.RawMessage(text)
+	events[1].Binary = []byte{}
+	events[3].Binary = []byte{0, 0xff, '\\'}
+	events[4].JSON = 7
+
+	Must(pb.PublishAll(t.Context(), tx, events))
+	Must(pb.PublishAll(t.Context(), tx, events[1:3])) // these have no bytes at all
+
+	var payloads [][]byte
+	for _, message := range Must(pb.Published(t.Context(), tx)) {
+		payloads = append(payloads, message.Payload)
+	}
+	expected := [][]byte{[]byte(text), {}, nil, {0, 0xff, '\\'}, []byte("7"), {}, nil}
+	Equal(t, fmt.Sprintf("%#v", payloads), fmt.Sprintf("%#v", expected))
+}
+
 func TestAnErrorKeepsItsCodeAndCause(t *testing.T) {
 	pool, pb := Connect(t, nil)
 	tx, event := Begin(t, pool), Marked()
