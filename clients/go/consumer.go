@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"postbox/internal/signals"
+	"postbox/internal/telemetry"
 )
 
 const (
@@ -22,6 +23,8 @@ const (
 	pollIntervalDefault     = 500 * time.Millisecond
 	statementTimeoutDefault = 30 * time.Second
 	warnAfterDefault        = time.Minute
+	// listBatchDefault spreads the cost of a lease, and keeps the repeat after a failure short.
+	listBatchDefault = 100
 	// batchMax is the limit of the SQL procedure dispatch_leases.
 	batchMax = 10_000
 )
@@ -37,6 +40,8 @@ type ConsumerConfig struct {
 	Concurrency int
 	// Batch is the number of events that share a transaction, up to 10,000. The default is 1. A batch is much faster,
 	// but its slowest event delays the others. If it fails, its events run alone, and none has used an attempt.
+	//
+	// With [HandleBatch], Batch is the most events in one list, and the default is 100.
 	Batch int
 	// PollInterval is the longest time between two looks at an empty queue. The default is 500 ms.
 	PollInterval time.Duration
@@ -67,6 +72,12 @@ type Consumer[Tx any] struct {
 	handlers   map[route]registration[Tx]
 	fallback   registration[Tx]
 	middleware []Middleware[Tx]
+	// hasOwnMiddleware means that the application has added middleware of either kind. An observer does not count.
+	hasOwnMiddleware bool
+
+	// listHandler is nil unless the consumer's only handler takes a list.
+	listHandler func(context.Context, Tx, []Received[Typed]) error
+	observers   []telemetry.Observer
 
 	// adaptsToPool means that config.Concurrency is the default, which a small pool reduces.
 	adaptsToPool     bool
@@ -99,7 +110,7 @@ func (c *Client[Tx]) NewConsumer(name string, config *ConsumerConfig) *Consumer[
 	if adaptsToPool {
 		settings.Concurrency = concurrencyDefault
 	}
-	settings.Batch = min(max(settings.Batch, 1), batchMax)
+	settings.Batch = min(max(settings.Batch, 0), batchMax)
 	settings.PollInterval = max(cmp.Or(settings.PollInterval, pollIntervalDefault), idleMin)
 
 	host, _ := os.Hostname() // the name is only a label

@@ -5,6 +5,8 @@ package postbox
 import (
 	"errors"
 	"time"
+
+	"postbox/internal/adapter"
 )
 
 const (
@@ -217,6 +219,9 @@ func (d *dispatcher[Tx]) newRequest(wanted int, now time.Time) request {
 	req := d.held.describe(checksLeases, now)
 	req.wanted = wanted
 	req.UntilEmpty = d.mode == untilEmpty
+	if d.client.driver.Database() == adapter.Postgres {
+		req.InlineMax = inlineBytesMax
+	}
 	return req
 }
 
@@ -234,6 +239,8 @@ func (d *dispatcher[Tx]) report(err error) {
 		d.isDeclared = false
 	case isFatal(err) || isOverdue:
 		d.fail(err)
+	case hasState(err, "PB009"):
+		d.warn("a lease ended before its payloads were read, so the worker asks for its events again", "error", err)
 	case d.ctx.Err() == nil:
 		d.warn("the database is unavailable; the worker keeps trying", "error", err)
 	}

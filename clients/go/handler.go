@@ -25,9 +25,21 @@ type Handler[Tx any] func(ctx context.Context, tx Tx, message *Message) error
 // Call next at most once, with a context that is derived from the middleware's own, and wait for its result.
 type Middleware[Tx any] func(next Handler[Tx]) Handler[Tx]
 
-// Use adds middleware around all handlers that have a transaction. The first one added is the outermost.
+// Use adds middleware around all handlers that have a transaction. The first one added is the outermost. Use panics if
+// the consumer's handler takes a list.
 func (c *Consumer[Tx]) Use(middleware ...Middleware[Tx]) {
+	c.admitMiddleware(len(middleware))
 	c.middleware = append(c.middleware, middleware...)
+}
+
+func (c *Consumer[Tx]) admitMiddleware(count int) {
+	if count == 0 {
+		return
+	}
+	if c.takesLists() {
+		panic(fmt.Sprintf(listWithMiddleware, c.consumer))
+	}
+	c.hasOwnMiddleware = true
 }
 
 // Handle registers the [Handler] for the event type and schema version of E. A payload that [PayloadOf] refuses fails
@@ -46,35 +58,47 @@ func Handle[Tx any, E Typed](
 }
 
 // HandleType registers the handler for an event type and a schema version, with any payload. It panics if these already
-// have a handler.
+// have a handler, or if the consumer's handler takes a list.
 func (c *Consumer[Tx]) HandleType(eventType string, schemaVersion int32, handler Handler[Tx]) {
 	c.register(route{eventType, schemaVersion}, registration[Tx]{transactional: handler})
 	c.hasTransactional = true
 }
 
 // HandleOther registers the handler for all other event types, but not for an unknown version of a type that has a
-// handler. Without it, the consumer ignores other types. HandleOther panics if it is called twice.
+// handler. Without it, the consumer ignores other types. HandleOther panics if it is called twice, or if the
+// consumer's handler takes a list.
 func (c *Consumer[Tx]) HandleOther(handler Handler[Tx]) {
 	c.registerFallback(registration[Tx]{transactional: handler})
 	c.hasTransactional = true
 }
 
-// registration holds at most one handler.
+// registration has at most one of its fields.
 type registration[Tx any] struct {
 	transactional Handler[Tx]
 	external      HandlerWithoutTransaction
+	// decode makes an element for the consumer's listHandler.
+	decode func(*Message) (Typed, error)
 }
 
-func (r registration[Tx]) isSet() bool { return r.transactional != nil || r.external != nil }
+func (r registration[Tx]) isSet() bool {
+	return r.transactional != nil || r.external != nil || r.decode != nil
+}
 
 func (c *Consumer[Tx]) register(at route, handler registration[Tx]) {
+	if c.takesLists() {
+		panic(fmt.Sprintf(listNotAlone, c.consumer))
+	}
 	if c.handlers[at].isSet() {
-		panic(fmt.Sprintf("postbox: %q version %d already has a handler", at.eventType, at.version))
+		const problem = "postbox: %q version %d already has a handler; hint: name each type and version once"
+		panic(fmt.Sprintf(problem, at.eventType, at.version))
 	}
 	c.handlers[at] = handler
 }
 
 func (c *Consumer[Tx]) registerFallback(handler registration[Tx]) {
+	if c.takesLists() {
+		panic(fmt.Sprintf(listNotAlone, c.consumer))
+	}
 	if c.fallback.isSet() {
 		panic("postbox: the consumer already has a handler for other events")
 	}
@@ -93,10 +117,7 @@ func (c *Consumer[Tx]) chain() Handler[Tx] {
 			return c.unhandled(message)
 		}
 
-		if tracker, ok := c.client.driver.(adapter.Tracker); ok {
-			scope, _ := adapter.ScopeOf(ctx)
-			defer tracker.Enter(scope)()
-		}
+		defer c.track(ctx)()
 		return next(handlerContext(ctx, c.client.config.Propagator, message.Headers), tx, message)
 	}
 }
@@ -106,11 +127,26 @@ func (c *Consumer[Tx]) callHandler(ctx context.Context, tx Tx, message *Message)
 	if handler == nil { // middleware can change the type
 		return c.unhandled(message)
 	}
+	return handler(ctx, c.bind(ctx, tx), message)
+}
 
-	if binder, ok := c.client.driver.(adapter.Binder[Tx]); ok {
-		tx = binder.Bind(ctx, tx)
+// track tells a driver that is an [adapter.Tracker] that this goroutine runs a handler, until leave is called.
+func (c *Consumer[Tx]) track(ctx context.Context) (leave func()) {
+	tracker, ok := c.client.driver.(adapter.Tracker)
+	if !ok {
+		return func() {}
 	}
-	return handler(ctx, tx, message)
+
+	scope, _ := adapter.ScopeOf(ctx)
+	return tracker.Enter(scope)
+}
+
+// bind gives tx the handler's context, if the driver's transactions carry one.
+func (c *Consumer[Tx]) bind(ctx context.Context, tx Tx) Tx {
+	if binder, ok := c.client.driver.(adapter.Binder[Tx]); ok {
+		return binder.Bind(ctx, tx)
+	}
+	return tx
 }
 
 func (c *Consumer[Tx]) handlerOf(message *Message) registration[Tx] {

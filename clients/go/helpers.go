@@ -76,7 +76,7 @@ func (c *Client[Tx]) Published(ctx context.Context, tx Tx) ([]*Message, error) {
 
 // Deliver runs the consumer's middleware and handler on the event in tx, and returns their error. It is meant for
 // tests: it uses no queue, and does not deduplicate. The event is checked, encoded and decoded as if it had been
-// published.
+// published. A handler that takes a list gets a list of one.
 //
 // tx may be a mock, and is unused by a handler without a transaction. Deliver fails if the handler ends a real
 // transaction, or ignores an error that aborts it. As in production, the consumer ignores an event type that it has no
@@ -108,27 +108,29 @@ func (c *Consumer[Tx]) Deliver(ctx context.Context, tx Tx, event Event) error {
 	if !c.takesType(message.Type) {
 		return nil
 	}
+
+	messages := []*Message{message}
 	if c.isExternal(message) {
-		return c.deliverExternal(ctx, message)
+		return c.deliverExternal(ctx, messages)
 	}
 	if _, err := c.client.use(tx); err != nil {
 		return err
 	}
 	if c.client.driver.TxID(tx) == nil {
-		return c.deliverOnHandle(ctx, tx, message)
+		return c.deliverOnHandle(ctx, tx, messages)
 	}
 
 	// A mock of database/sql shows itself only by refusing a statement.
 	if err := c.savepoint(ctx, tx, ""); isFromServer(err) || errors.Is(err, sql.ErrTxDone) {
 		return err
 	} else if err != nil {
-		return c.deliverOnHandle(ctx, tx, message)
+		return c.deliverOnHandle(ctx, tx, messages)
 	}
-	return c.deliverInSavepoint(ctx, tx, message)
+	return c.deliverInSavepoint(ctx, tx, messages)
 }
 
 // deliverAtomically undoes the writes of a handler that fails or panics.
-func (c *Consumer[Tx]) deliverAtomically(ctx context.Context, tx Tx, message *Message) error {
+func (c *Consumer[Tx]) deliverAtomically(ctx context.Context, tx Tx, messages []*Message) error {
 	if err := c.savepoint(ctx, tx, ""); err != nil {
 		return err
 	}
@@ -140,13 +142,13 @@ func (c *Consumer[Tx]) deliverAtomically(ctx context.Context, tx Tx, message *Me
 		}
 	}()
 
-	err := c.deliverInSavepoint(ctx, tx, message)
+	err := c.deliverInSavepoint(ctx, tx, messages)
 	hasSucceeded = err == nil
 	return err
 }
 
-func (c *Consumer[Tx]) deliverInSavepoint(ctx context.Context, tx Tx, message *Message) error {
-	if err := c.deliverOnHandle(ctx, tx, message); err != nil {
+func (c *Consumer[Tx]) deliverInSavepoint(ctx context.Context, tx Tx, messages []*Message) error {
+	if err := c.deliverOnHandle(ctx, tx, messages); err != nil {
 		return err
 	}
 
@@ -196,23 +198,36 @@ func (c *Consumer[Tx]) send(ctx context.Context, tx Tx, text string) error {
 }
 
 // deliverOnHandle calls the handler on the test's goroutine, where t.Fatal works.
-func (c *Consumer[Tx]) deliverOnHandle(ctx context.Context, tx Tx, message *Message) error {
+func (c *Consumer[Tx]) deliverOnHandle(ctx context.Context, tx Tx, messages []*Message) error {
 	return c.withTimeout(ctx, func(ctx context.Context) error {
-		ctx, handle, scope := c.lendInScope(ctx, message.ID, func(ctx context.Context) adapter.Handle[Tx] {
+		ctx, handle, scope := c.lendInScope(ctx, messages[0].ID, func(ctx context.Context) adapter.Handle[Tx] {
 			if lender, ok := c.client.driver.(adapter.Lender[Tx]); ok {
 				return lender.Lend(ctx, tx)
 			}
 			return adapter.Unwrapped(tx)
 		})
 
-		err := c.chain()(ctx, handle.Tx, message)
+		err := c.callOnce(ctx, handle.Tx, messages)
 		misuse := handle.Revoke(false)
 		return cmp.Or(scope.Close(), err, misuse)
 	})
 }
 
-func (c *Consumer[Tx]) deliverExternal(ctx context.Context, message *Message) error {
-	return c.withTimeout(ctx, func(ctx context.Context) error { return c.externalChain()(ctx, message) })
+// callOnce gets one message, unless the handler takes a list.
+func (c *Consumer[Tx]) callOnce(ctx context.Context, tx Tx, messages []*Message) error {
+	if !c.takesLists() {
+		return c.chain()(ctx, tx, messages[0])
+	}
+
+	list, err := c.decodeList(messages)
+	if err != nil {
+		return err
+	}
+	return c.callList(ctx, tx, list)
+}
+
+func (c *Consumer[Tx]) deliverExternal(ctx context.Context, messages []*Message) error {
+	return c.withTimeout(ctx, func(ctx context.Context) error { return c.externalChain()(ctx, messages) })
 }
 
 func (c *Consumer[Tx]) withTimeout(ctx context.Context, call func(context.Context) error) error {

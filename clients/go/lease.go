@@ -35,6 +35,8 @@ type lease struct {
 	lost chan struct{}
 }
 
+func (l *lease) isRepeat(message *Message) bool { return l.repeats[message] }
+
 // reply is the result of one call of the dispatcher. Its exported fields are those of the column status.
 type reply struct {
 	Lost        []string `json:"lost"`
@@ -50,8 +52,15 @@ type reply struct {
 	// Obstacle comes with IsDrained, if the run cannot apply the events that were committed before it began.
 	Obstacle *string `json:"obstacle"`
 
-	leases    []*lease
-	hasStatus bool
+	leases        []*lease
+	largePayloads []largePayload
+	hasStatus     bool
+}
+
+// largePayload is a payload that PostgreSQL's reply has left out, and that read_payloads returns for the key.
+type largePayload struct {
+	key     string
+	message *Message
 }
 
 // queueWarning is a message from the database for the worker's log.
@@ -146,6 +155,7 @@ type dispatchedEvent struct {
 	ContentType   string   `json:"content_type"`
 	Headers       string   `json:"headers"`
 	Payload       hexBytes `json:"payload"`
+	PayloadKey    *string  `json:"payload_key"`
 	Topic         string   `json:"topic"`
 	Attempts      int      `json:"attempts"`
 }
@@ -184,6 +194,10 @@ func (r *reply) readJSON(row adapter.Row) error {
 		}
 		if err := r.add(event.Lease, message, event.Headers, event.delivery); err != nil {
 			return err
+		}
+
+		if event.PayloadKey != nil {
+			r.largePayloads = append(r.largePayloads, largePayload{*event.PayloadKey, message})
 		}
 	}
 	return nil

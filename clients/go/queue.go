@@ -38,6 +38,7 @@ type request struct {
 	WithTransaction    []string `json:"with_transaction,omitempty"`
 	WithoutTransaction []string `json:"without_transaction,omitempty"`
 	UntilEmpty         bool     `json:"until_empty,omitempty"`
+	InlineMax          int      `json:"inline_max,omitempty"`
 
 	// ages is the argument held.
 	ages   map[string]any
@@ -53,16 +54,22 @@ func plainJSON(value any) string {
 func (d *dispatcher[Tx]) dispatchLeases(req request) (*reply, error) {
 	args := []any{
 		d.consumer, d.id, d.workerName, int64(d.concurrency()), plainJSON(req.ages), int64(req.wanted),
-		int64(d.config.Batch), plainJSON(req),
+		int64(d.batch()), plainJSON(req),
 	}
 
 	result := &reply{}
 	return result, d.call(d.ctx, d.statementTimeout, func(ctx context.Context, conn adapter.Session) error {
 		read := func() error { return d.queue.dispatchLeases(ctx, conn, result, args...) }
-		if d.client.driver.Database() != adapter.MySQL {
-			return read()
+
+		pg, isPostgres := d.queue.(*postgres)
+		if !isPostgres {
+			return d.charset.readIntact(ctx, conn, read)
 		}
-		return d.charset.readIntact(ctx, conn, read)
+
+		if err := read(); err != nil {
+			return err
+		}
+		return pg.readPayloads(ctx, conn, d.consumer, result.largePayloads)
 	})
 }
 
@@ -80,7 +87,7 @@ func (d *dispatcher[Tx]) endFrozen() error {
 	})
 }
 
-// failLease takes the id of the event whose handler was called last.
+// failLease takes the id of the event whose handler was called last, or "" if the handler takes a list.
 func (r *run[Tx]) failLease(l *lease, e *ending, eventID string) (result verdict, err error) {
 	var code string
 	var number uint64

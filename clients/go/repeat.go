@@ -20,6 +20,15 @@ var errUnknownTransaction = errors.New("postbox: the handler repeats an event fo
 // publish through any client, and with any context.
 var repeating sync.Map
 
+// callMarked marks the scope's transaction during the call, if that is for a repeat.
+func callMarked(scope *adapter.Scope, isRepeat bool, call func() error) error {
+	if isRepeat {
+		beginRepeat(scope)
+		defer endRepeat(scope)
+	}
+	return call()
+}
+
 // beginRepeat marks the scope's transaction until endRepeat.
 func beginRepeat(scope *adapter.Scope) {
 	scope.IsRepeat.Store(true)

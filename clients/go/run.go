@@ -40,7 +40,7 @@ type run[Tx any] struct {
 	queue           queueDialect
 	pool            adapter.Pool[Tx]
 	handler         Handler[Tx]
-	externalHandler HandlerWithoutTransaction
+	externalHandler func(context.Context, []*Message) error
 	held            held
 	wakes           chan struct{}
 	commits         chan struct{}
@@ -115,7 +115,7 @@ func (c *Consumer[Tx]) checkHandlers() error {
 	switch {
 	case len(c.handlers) == 0 && !c.fallback.isSet():
 		return errors.New("postbox: the consumer has no handler; hint: register one")
-	case c.hasExternal && c.config.Batch > 1:
+	case c.hasExternal && !c.takesLists() && c.config.Batch > 1:
 		const problem = "postbox: Batch is %d, but a handler has no transaction to share; hint: set Batch to 1"
 		return fmt.Errorf(problem, c.config.Batch)
 	case c.hasTransactional && needsGuard:

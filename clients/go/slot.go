@@ -50,7 +50,7 @@ type attempt[Tx any] struct {
 	*run[Tx]
 	lease   *lease
 	firstID string
-	// current is the event whose handler was called last.
+	// current is the event whose handler was called last, or the first event of a list.
 	current atomic.Pointer[Message]
 	conn    adapter.Conn[Tx]
 	// isReusable means that the server has confirmed the transaction's end, and that the connection is healthy.
@@ -249,8 +249,13 @@ func (a *attempt[Tx]) release() {
 func (a *attempt[Tx]) record(e *ending) remainder {
 	giveUpAt := time.Now().Add(cleanupMax)
 
+	eventID := a.current.Load().ID
+	if a.takesLists() { // a request to try later applies to the whole list
+		eventID = ""
+	}
+
 	for wait := idleMin; ; wait = min(2*wait, reconnectDelay) {
-		result, err := a.failLease(a.lease, e, a.current.Load().ID)
+		result, err := a.failLease(a.lease, e, eventID)
 		if err == nil {
 			a.logFailure(e, result)
 			return nothingToReport

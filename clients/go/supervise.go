@@ -7,6 +7,7 @@ import (
 	"runtime/debug"
 	"time"
 
+	"postbox/internal/adapter"
 	"postbox/internal/inspect"
 )
 
@@ -29,13 +30,12 @@ func (a *attempt[Tx]) callInTransaction() handlerResult {
 	ctx, cancel := a.newContext()
 	ctx, handle, scope := a.lendInScope(ctx, a.firstID, a.conn.Lend)
 
-	isRunning, err := a.supervise(ctx, func(ctx context.Context, message *Message) error {
-		if a.lease.repeats[message] {
-			beginRepeat(scope)
-			defer endRepeat(scope)
-		}
-		return a.handler(ctx, handle.Tx, message)
-	})
+	call := a.callEach
+	if a.takesLists() {
+		call = a.callLists
+	}
+
+	isRunning, err := a.supervise(func() error { return call(ctx, handle.Tx, scope) })
 	result := handlerResult{err: err, misuse: handle.Revoke(isRunning)}
 	endRepeat(scope) // a cancelled handler may never return
 
@@ -52,16 +52,51 @@ func (a *attempt[Tx]) callInTransaction() handlerResult {
 	return result
 }
 
-type messageFunc = func(context.Context, *Message) error
+// callEach calls the handler of each event.
+func (a *attempt[Tx]) callEach(ctx context.Context, tx Tx, scope *adapter.Scope) error {
+	for _, message := range a.lease.messages {
+		a.setCurrent(message)
+
+		err := callMarked(scope, a.lease.isRepeat(message), func() error { return a.handler(ctx, tx, message) })
+		if err != nil || ctx.Err() != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// callLists calls the handler that takes a list. A lease on MySQL can mix repeats and first deliveries, and only the latter
+// may publish, so each run of adjacent events of one kind gets a call of its own.
+func (a *attempt[Tx]) callLists(ctx context.Context, tx Tx, scope *adapter.Scope) error {
+	rest, err := a.decodeList(a.lease.messages)
+	if err != nil {
+		return err
+	}
+
+	for len(rest) > 0 {
+		isRepeat := a.lease.isRepeat(rest[0].Message)
+		length := 1
+		for length < len(rest) && a.lease.isRepeat(rest[length].Message) == isRepeat {
+			length++
+		}
+
+		err := callMarked(scope, isRepeat, func() error { return a.callList(ctx, tx, rest[:length]) })
+		if err != nil || ctx.Err() != nil {
+			return err
+		}
+		rest = rest[length:]
+	}
+	return nil
+}
 
 // supervise returns the handlers' error, or the reason for cancelling one that is still running.
-func (a *attempt[Tx]) supervise(ctx context.Context, handler messageFunc) (isRunning bool, err error) {
+func (a *attempt[Tx]) supervise(callHandlers func() error) (isRunning bool, err error) {
 	now := time.Now()
 	a.lease.calledAt.Store(&now)
 	defer a.lease.calledAt.Store(nil)
 
 	returned := make(chan error, 1)
-	go a.callHandlers(ctx, handler, returned)
+	go callGuarded(callHandlers, returned)
 
 	var timeout <-chan time.Time
 	if a.timeout > 0 {
@@ -102,8 +137,9 @@ func (a *attempt[Tx]) supervise(ctx context.Context, handler messageFunc) (isRun
 	}
 }
 
-func (a *attempt[Tx]) callHandlers(ctx context.Context, handler messageFunc, returned chan<- error) {
-	var err error
+// callGuarded sends an error even if the call panics or ends its goroutine.
+func callGuarded(call func() error, returned chan<- error) {
+	err := errGoexit // stays if the call neither returns nor panics
 	defer func() {
 		if value := recover(); value != nil {
 			err = &panicError{text: inspect.Text(value), stack: string(debug.Stack())}
@@ -111,12 +147,5 @@ func (a *attempt[Tx]) callHandlers(ctx context.Context, handler messageFunc, ret
 		returned <- err
 	}()
 
-	for _, message := range a.lease.messages {
-		a.setCurrent(message)
-		err = errGoexit // stays if the handler neither returns nor panics
-		err = handler(ctx, message)
-		if err != nil || ctx.Err() != nil {
-			return
-		}
-	}
+	err = call()
 }

@@ -41,8 +41,8 @@ type pendingEvent struct {
 	dueAt time.Duration
 	// order is the database's time in microseconds at which the event would be due, if Advance had really waited.
 	order int64
-	// consumersDone counts the consumers that have applied or skipped the event.
-	consumersDone int
+	// isApplied says for each of the relay's consumers whether it has applied the event.
+	isApplied []bool
 }
 
 // NewTestRelay returns a relay for the events that are published from now on. Their handlers run in savepoints of tx,
@@ -61,6 +61,7 @@ func (c *Client[Tx]) NewTestRelay(ctx context.Context, tx Tx, consumers ...*Cons
 
 // Drain gives each due event to each consumer that has a handler for its type, in order, until the handlers publish no
 // more. It returns those events, including any without a handler. A consumer ignores such an event in production too.
+// A handler that takes a list gets the due events together, up to its consumer's Batch.
 //
 // Drain stops at a handler's error, undoes that handler's writes, and returns the error. The next call retries. More
 // than 10,000 events in one call are an error too.
@@ -148,29 +149,65 @@ func (r *TestRelay[Tx]) enqueue(stored storedEvent) {
 	afterEquals, _ := slices.BinarySearchFunc(r.pending, order+1, func(event *pendingEvent, order int64) int {
 		return cmp.Compare(event.order, order)
 	})
-	r.pending = slices.Insert(r.pending, afterEquals, &pendingEvent{message: stored.message, dueAt: dueAt, order: order})
+
+	event := &pendingEvent{message: stored.message, dueAt: dueAt, order: order, isApplied: make([]bool, len(r.consumers))}
+	r.pending = slices.Insert(r.pending, afterEquals, event)
 }
 
-func (r *TestRelay[Tx]) relay(ctx context.Context, event *pendingEvent) error {
-	for _, consumer := range r.consumers[event.consumersDone:] {
-		message := event.message
-		message.Headers = maps.Clone(message.Headers)
-		message.Payload = slices.Clone(message.Payload)
-
-		var err error
-		switch {
-		case consumer.isExternal(&message):
-			err = consumer.deliverExternal(ctx, &message)
-		case consumer.takesType(message.Type):
-			err = r.transact(ctx, func(tx Tx) error { return consumer.deliverAtomically(ctx, tx, &message) })
+// relay gives the first due event to each consumer that still needs it.
+func (r *TestRelay[Tx]) relay(ctx context.Context, first *pendingEvent) error {
+	for index, consumer := range r.consumers {
+		if !r.isDueFor(index, first) {
+			continue
 		}
-		if err != nil {
+
+		events := []*pendingEvent{first}
+		if consumer.takesLists() {
+			events = r.nextList(index)
+		}
+		if err := r.deliver(ctx, consumer, events); err != nil {
 			return err
 		}
 
-		event.consumersDone++
+		for _, event := range events {
+			event.isApplied[index] = true
+		}
 	}
 	return nil
+}
+
+// isDueFor takes the index of a consumer.
+func (r *TestRelay[Tx]) isDueFor(index int, event *pendingEvent) bool {
+	return event.dueAt <= r.clock && !event.isApplied[index] && r.consumers[index].takesType(event.message.Type)
+}
+
+// nextList takes the index of a consumer whose handler takes a list.
+func (r *TestRelay[Tx]) nextList(index int) (events []*pendingEvent) {
+	for _, event := range r.pending {
+		if r.isDueFor(index, event) {
+			events = append(events, event)
+		}
+		if len(events) == r.consumers[index].batch() {
+			break
+		}
+	}
+	return events
+}
+
+// deliver gives the handler copies, which it may change.
+func (r *TestRelay[Tx]) deliver(ctx context.Context, consumer *Consumer[Tx], events []*pendingEvent) error {
+	messages := make([]*Message, len(events))
+	for i, event := range events {
+		message := event.message
+		message.Headers = maps.Clone(message.Headers)
+		message.Payload = slices.Clone(message.Payload)
+		messages[i] = &message
+	}
+
+	if consumer.isExternal(messages[0]) {
+		return consumer.deliverExternal(ctx, messages)
+	}
+	return r.transact(ctx, func(tx Tx) error { return consumer.deliverAtomically(ctx, tx, messages) })
 }
 
 func (r *TestRelay[Tx]) query(ctx context.Context, s adapter.Statement, each func(adapter.Row) error) error {

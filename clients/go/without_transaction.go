@@ -48,15 +48,25 @@ func (c *Consumer[Tx]) HandleOtherWithoutTransaction(handler HandlerWithoutTrans
 }
 
 // UseWithoutTransaction adds middleware around the handlers without a transaction, which that of [Consumer.Use] does
-// not wrap. The first one added is the outermost. The rules of [Middleware] apply.
+// not wrap. The first one added is the outermost. The rules of [Middleware] apply. It panics as Use does.
 func (c *Consumer[Tx]) UseWithoutTransaction(middleware ...func(HandlerWithoutTransaction) HandlerWithoutTransaction) {
+	c.admitMiddleware(len(middleware))
 	c.externalMiddleware = append(c.externalMiddleware, middleware...)
 }
 
-func (c *Consumer[Tx]) isExternal(message *Message) bool { return c.handlerOf(message).external != nil }
+func (c *Consumer[Tx]) isExternal(message *Message) bool {
+	if c.takesLists() {
+		return c.hasExternal
+	}
+	return c.handlerOf(message).external != nil
+}
 
-// externalChain is chain for the handlers without a transaction.
-func (c *Consumer[Tx]) externalChain() HandlerWithoutTransaction {
+// externalChain is chain for the handlers without a transaction. Unless the handler takes a list, there is one message.
+func (c *Consumer[Tx]) externalChain() func(context.Context, []*Message) error {
+	if c.takesLists() {
+		return c.callExternalList
+	}
+
 	next := func(ctx context.Context, message *Message) error {
 		if !c.isExternal(message) { // middleware can change the type
 			return c.unhandled(message)
@@ -67,14 +77,17 @@ func (c *Consumer[Tx]) externalChain() HandlerWithoutTransaction {
 		next = guardedExternal(middleware, next)
 	}
 
-	return func(ctx context.Context, message *Message) error {
+	return func(ctx context.Context, messages []*Message) error {
+		message := messages[0]
 		return next(handlerContext(ctx, c.client.config.Propagator, message.Headers), message)
 	}
 }
 
 // callExternal is apply for a handler without a transaction.
 func (a *attempt[Tx]) callExternal() *ending {
-	if a.lease.repeats[a.lease.messages[0]] { // the call was made when the event first arrived
+	// The call for a repeat was made when the event first arrived.
+	messages := slices.DeleteFunc(slices.Clone(a.lease.messages), a.lease.isRepeat)
+	if len(messages) == 0 {
 		return nil
 	}
 	if a.safeFor() <= 0 {
@@ -82,7 +95,7 @@ func (a *attempt[Tx]) callExternal() *ending {
 	}
 
 	ctx, cancel := a.newContext()
-	isRunning, err := a.supervise(ctx, a.externalHandler)
+	isRunning, err := a.supervise(func() error { return a.externalHandler(ctx, messages) })
 	if isRunning {
 		cancel(err)
 	}

@@ -17,6 +17,7 @@ import (
 
 	"postbox"
 	"postbox/internal/inspect"
+	"postbox/internal/telemetry"
 )
 
 const scope = "postbox"
@@ -46,6 +47,8 @@ func WithMeterProvider(provider metric.MeterProvider) Option {
 
 // Instrument adds middleware to a consumer. Each handler call gets a consumer span in its event's trace,
 // and a value in the histogram messaging.process.duration, in seconds. It fails if the histogram cannot be created.
+//
+// Unlike other middleware, it also works with a handler that takes a list. That span links to the trace of each event.
 func Instrument[Tx any](consumer *postbox.Consumer[Tx], options ...Option) error {
 	p := providers{tracers: otel.GetTracerProvider(), meters: otel.GetMeterProvider()}
 	for _, option := range options {
@@ -71,16 +74,7 @@ func Instrument[Tx any](consumer *postbox.Consumer[Tx], options ...Option) error
 		},
 	}
 
-	consumer.Use(func(next postbox.Handler[Tx]) postbox.Handler[Tx] {
-		return func(ctx context.Context, tx Tx, message *postbox.Message) error {
-			return i.observe(ctx, message, func(ctx context.Context) error { return next(ctx, tx, message) })
-		}
-	})
-	consumer.UseWithoutTransaction(func(next postbox.HandlerWithoutTransaction) postbox.HandlerWithoutTransaction {
-		return func(ctx context.Context, message *postbox.Message) error {
-			return i.observe(ctx, message, func(ctx context.Context) error { return next(ctx, message) })
-		}
-	})
+	telemetry.Attach(consumer, i)
 	return nil
 }
 
@@ -91,27 +85,45 @@ type instruments struct {
 	attributes []attribute.KeyValue
 }
 
-func (i instruments) observe(ctx context.Context, m *postbox.Message, next func(context.Context) error) (err error) {
-	started := time.Now()
-	ctx = i.start(ctx, m)
-	defer func() { i.end(ctx, time.Since(started), err) }()
-
-	err = errPanic // stays if next does not return
-	return next(ctx)
-}
-
-func (i instruments) start(ctx context.Context, message *postbox.Message) context.Context {
+func (i instruments) ObserveEvent(ctx context.Context, event telemetry.Event, next func(context.Context) error) error {
 	// The client may have no propagator. A span that earlier middleware has started in this trace stays the parent.
-	fromEvent := propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier(message.Headers))
+	fromEvent := extract(ctx, event)
 	if trace.SpanContextFromContext(fromEvent).TraceID() != trace.SpanContextFromContext(ctx).TraceID() {
 		ctx = fromEvent
 	}
 
-	ctx, _ = i.tracer.Start(ctx, i.spanName,
-		trace.WithSpanKind(trace.SpanKindConsumer),
-		trace.WithAttributes(i.attributes...),
-		trace.WithAttributes(attribute.String("messaging.message.id", message.ID)))
-	return ctx
+	return i.observe(ctx, next, trace.WithAttributes(attribute.String("messaging.message.id", event.ID)))
+}
+
+func (i instruments) ObserveList(ctx context.Context, events []telemetry.Event, next func(context.Context) error) error {
+	var links []trace.Link
+	for _, event := range events {
+		fromEvent := extract(context.Background(), event) // the span of ctx must not stand in for a missing trace
+		link := trace.LinkFromContext(fromEvent, attribute.String("messaging.message.id", event.ID))
+		if link.SpanContext.IsValid() {
+			links = append(links, link)
+		}
+	}
+
+	count := attribute.Int("messaging.batch.message_count", len(events))
+	return i.observe(ctx, next, trace.WithLinks(links...), trace.WithAttributes(count))
+}
+
+func extract(ctx context.Context, event telemetry.Event) context.Context {
+	return propagation.TraceContext{}.Extract(ctx, propagation.MapCarrier(event.Headers))
+}
+
+func (i instruments) observe(
+	ctx context.Context, next func(context.Context) error, options ...trace.SpanStartOption,
+) (err error) {
+	started := time.Now()
+	options = append(options, trace.WithSpanKind(trace.SpanKindConsumer), trace.WithAttributes(i.attributes...))
+
+	ctx, _ = i.tracer.Start(ctx, i.spanName, options...)
+	defer func() { i.end(ctx, time.Since(started), err) }()
+
+	err = errPanic // stays if next does not return
+	return next(ctx)
 }
 
 func (i instruments) end(ctx context.Context, elapsed time.Duration, err error) {

@@ -48,6 +48,7 @@ type request struct {
 	ShutdownTimeoutS   float64  `json:"shutdown_timeout_s"`
 	UntilEmpty         bool     `json:"until_empty"`
 	OwnSession         bool     `json:"own_session"`
+	List               string
 	Middleware         bool
 	WithoutTransaction bool `json:"without_transaction"`
 }

@@ -20,7 +20,14 @@ func (s *session[Tx]) work(ctx context.Context, r request) (any, error) {
 	config := postbox.ConsumerConfig{
 		Concurrency: r.Concurrency, Batch: r.Batch, Rate: r.Rate, Order: postbox.Order(r.Order),
 	}
-	consumer := s.consumer(r.Consumer, &config)
+
+	var consumer *postbox.Consumer[Tx]
+	if r.List == "" {
+		consumer = s.consumer(r.Consumer, &config)
+	} else {
+		consumer = s.listConsumer(r.Consumer, &config, r.List == "with_transaction")
+	}
+
 	consumer.SetOwnSession(r.OwnSession)
 	if r.TimeoutS != nil {
 		consumer.SetTimeout(cmp.Or(seconds(*r.TimeoutS), noLimit))
@@ -67,12 +74,14 @@ func logging[Tx any](name string) postbox.Middleware[Tx] {
 
 func (s *session[Tx]) consumer(name string, config *postbox.ConsumerConfig) *postbox.Consumer[Tx] {
 	consumer := s.pb.NewConsumer(name, config)
-	postbox.Handle(consumer, func(ctx context.Context, tx Tx, order orderPlaced, m *postbox.Message) error {
-		return s.exec(ctx, tx, s.insertEffect, m.ID, fmt.Sprintf("%d|%s", order.Total, order.Note))
-	})
+	postbox.Handle(consumer, s.handleOrder)
 	consumer.HandleType("raw", 1, s.handleRaw)
 	consumer.HandleType("script", 1, s.handleScript)
 	return consumer
+}
+
+func (s *session[Tx]) handleOrder(ctx context.Context, tx Tx, order orderPlaced, m *postbox.Message) error {
+	return s.exec(ctx, tx, s.insertEffect, m.ID, fmt.Sprintf("%d|%s", order.Total, order.Note))
 }
 
 func (s *session[Tx]) handleRaw(ctx context.Context, tx Tx, m *postbox.Message) error {

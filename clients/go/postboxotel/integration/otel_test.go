@@ -6,6 +6,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"testing"
 
 	"github.com/jackc/pgx/v5"
@@ -70,6 +71,69 @@ func checkTelemetry(t *testing.T, eventType string) {
 	const common = "messaging.consumer.group.name=billing,messaging.operation.name=process,messaging.system=postbox"
 	Equal(t, counts[common], 1)
 	Equal(t, counts["error.type=*postbox.PermanentError,"+common], 1)
+}
+
+func TestAListGetsOneSpanWithALinkToEachTrace(t *testing.T) {
+	pool, pb := Connect(t, nil)
+	ctx := t.Context()
+	tx := Begin(t, pool)
+
+	spans := tracetest.NewSpanRecorder()
+	reader := sdkmetric.NewManualReader()
+	options := []postboxotel.Option{
+		postboxotel.WithTracerProvider(sdktrace.NewTracerProvider(sdktrace.WithSpanProcessor(spans))),
+		postboxotel.WithMeterProvider(sdkmetric.NewMeterProvider(sdkmetric.WithReader(reader))),
+	}
+
+	var active []trace.SpanID
+	index := func(ctx context.Context, _ []postbox.Received[OrderPlaced]) error {
+		active = append(active, trace.SpanContextFromContext(ctx).SpanID())
+		return nil
+	}
+
+	// Instrument works before and after the registration.
+	billing := pb.NewConsumer("billing", nil)
+	Check(postboxotel.Instrument(billing, options...))
+	postbox.HandleBatch(billing, func(ctx context.Context, _ pgx.Tx, orders []postbox.Received[OrderPlaced]) error {
+		return index(ctx, orders)
+	})
+
+	search := pb.NewConsumer("search", nil)
+	postbox.HandleBatchWithoutTransaction(search, index)
+	Check(postboxotel.Instrument(search, options...))
+
+	relay := Must(pb.NewTestRelay(ctx, tx, billing, search))
+	traceIDs := []string{"4bf92f3577b34da6a3ce929d0e0e4736", "0af7651916cd43dd8448eb211c80319c"}
+	for _, traceID := range traceIDs {
+		event := postbox.EventOf(OrderPlaced{})
+		event.Headers = map[string]string{"traceparent": "00-" + traceID + "-00f067aa0ba902b7-01"}
+		Must(pb.Publish(ctx, tx, event))
+	}
+	Must(pb.Publish(ctx, tx, postbox.EventOf(OrderPlaced{})))
+	Must(relay.Drain(ctx))
+
+	Equal(t, len(spans.Ended()), 2)
+	for i, span := range spans.Ended() {
+		var linked []string
+		for _, link := range span.Links() {
+			linked = append(linked, link.SpanContext.TraceID().String())
+		}
+
+		Equal(t, fmt.Sprint(linked), fmt.Sprint(traceIDs))
+		Equal(t, span.SpanContext().SpanID(), active[i])
+		Equal(t, span.SpanKind(), trace.SpanKindConsumer)
+		Equal(t, span.Parent().IsValid(), false)
+		Equal(t, slices.Contains(span.Attributes(), attribute.Int("messaging.batch.message_count", 3)), true)
+	}
+
+	var collected metricdata.ResourceMetrics
+	Check(reader.Collect(ctx, &collected))
+
+	var counts []uint64
+	for _, point := range collected.ScopeMetrics[0].Metrics[0].Data.(metricdata.Histogram[float64]).DataPoints {
+		counts = append(counts, point.Count)
+	}
+	Equal(t, fmt.Sprint(counts), "[1 1]")
 }
 
 func TestAnErrorWhoseMethodsFailGetsASpan(t *testing.T) {

@@ -30,6 +30,21 @@ func withPgx(ctx context.Context, pool *pgxpool.Pool, pooled *pgxpool.Conn, conn
 	postbox.Handle(consumer, func(context.Context, pgx.Tx, string, *postbox.Message) error { return nil }) // refused
 }
 
+func listOf[Tx, E any](context.Context, Tx, []E) error { return nil }
+
+func callFor[E any](context.Context, []E) error { return nil }
+
+func withLists(consumer *postbox.Consumer[pgx.Tx]) {
+	postbox.HandleBatch(consumer, listOf[pgx.Tx, postbox.Received[typed]])
+	postbox.HandleBatch(consumer, listOf[pgx.Tx, postbox.Received[postbox.Typed]], postbox.TypeOf[typed]())
+	postbox.HandleBatchWithoutTransaction(consumer, callFor[postbox.Received[typed]])
+
+	postbox.HandleBatch(consumer, listOf[*sql.Tx, postbox.Received[typed]])                          // refused
+	postbox.HandleBatch(consumer, listOf[pgx.Tx, typed])                                             // refused
+	postbox.HandleBatch(consumer, callFor[postbox.Received[typed]])                                  // refused
+	postbox.HandleBatch(consumer, listOf[pgx.Tx, postbox.Received[typed]], postbox.TypeOf[string]()) // refused
+}
+
 func withSQL(ctx context.Context, db *sql.DB, conn *sql.Conn, tx *sql.Tx) {
 	pb := postbox.New(postboxsql.MySQL(db), nil)
 	pb.Publish(ctx, tx, postbox.Event{})
