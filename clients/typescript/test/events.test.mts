@@ -138,6 +138,20 @@ postgresTest("the fallback gets other types, and passes the trace on without an 
   });
 });
 
+postgresTest("a batch stores small and large payloads byte for byte, however many are large", async () => {
+  const large = Array.from({ length: 1_002 }, (_, index) => ` [${index},  "é\\u0000'${"x".repeat(4_096)}"] `);
+  const texts = ["null", large[0], undefined, "{ }", ...large];
+
+  const outgoing = texts.map((jsonText) => event({ jsonText }));
+  const events = await transaction(pool, async (tx) => {
+    await postbox.publishAll(tx, outgoing);
+    return published(postbox, tx);
+  });
+
+  const payloads = events.map(({ payload }) => payload?.toString());
+  assert.deepEqual(payloads, texts);
+});
+
 test("the decoder takes the headers of fetch, KafkaJS and the other brokers", () => {
   const body = "{}";
   assert.equal(library.decodeMessage({ headers: new Headers({ "Event-Id": "a" }), body }).eventId, "a");

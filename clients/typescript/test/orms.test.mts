@@ -35,6 +35,10 @@ async function check<Tx>(postbox: PostgresPostbox<Tx>, tx: Tx): Promise<void> {
   const [{ aggregateId, headers } = event()] = await published(postbox, tx);
   assert.deepEqual({ aggregateId, headers }, fields);
   assert.equal(await postbox.once(tx, "billing", 1), true);
+
+  const jsonText = `[ "${"a?".repeat(3_000)}" ]`;
+  await postbox.publishAll(tx, [event({ jsonText }), event()]);
+  assert.equal(String((await published(postbox, tx)).at(-2)?.payload), jsonText);
 }
 
 test("Knex", () =>

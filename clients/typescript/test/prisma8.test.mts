@@ -71,7 +71,7 @@ test("prisma8: an event is published in its transaction, with all kinds of param
 
   await db.transaction(async (tx) => {
     await postbox.publish(tx, event({ ...fields, delayMs: 1000, aggregateSeq: 1n, binary: Buffer.from([0]) }));
-    await postbox.publishAll(tx, [event(fields), event(fields)]);
+    await postbox.publishAll(tx, [event(fields), event({ ...fields, json: "large".repeat(1_000) })]);
     await postbox.audit(tx, { entity: "order", id: 1, action: "placed" });
 
     const events = await published(postbox, tx);

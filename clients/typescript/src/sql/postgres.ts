@@ -15,6 +15,11 @@ import type { PgPool } from "./pg-pool.js";
 import { identifier, sql, Statement, valueOf } from "./statement.js";
 import type { Guard, InOrder, OutboxRow, PublishedEvent, Store } from "./store.js";
 
+/** In a batch, a longer JSON payload is a parameter of its own, so that nobody has to escape and unescape it. */
+const EMBEDDED_CHARS_MAX = 4_096;
+/** This stays far below every driver's limit on parameters. */
+const LARGE_TEXTS_MAX = 1_000;
+
 export type Rows = readonly { value: string | null }[];
 
 /** What differs between drivers and ORMs. */
@@ -86,21 +91,30 @@ export class PostgresStore<Tx> implements Store<Tx> {
     return sql`SELECT ${this.#schema}.publish(${list})::text AS value`;
   }
 
-  /** One parameter holds all events. PostgreSQL calls a volatile function after it has sorted the rows. */
+  /**
+   * One parameter holds all events, apart from their large JSON payloads. PostgreSQL calls a volatile function after it
+   * has sorted the rows.
+   */
   #publishMany(rows: Row[]): Statement {
-    const events = rows.map((row) => ({
-      ...row,
-      aggregateSeq: row.aggregateSeq?.toString(),
-      binary: row.binary?.toString("base64"),
-    }));
+    const largeTexts: string[] = [];
+    const events = rows.map((row) => {
+      const event = { ...row, aggregateSeq: row.aggregateSeq?.toString(), binary: row.binary?.toString("base64") };
+      const { json = "" } = row;
+      if (json.length <= EMBEDDED_CHARS_MAX || largeTexts.length === LARGE_TEXTS_MAX) return event;
+
+      largeTexts.push(json);
+      return { ...event, json: undefined, largeIndex: largeTexts.length };
+    });
+
     return sql`
-      SELECT ${this.#schema}.publish("aggregateType", "aggregateId", "eventType", e.json::json,
+      SELECT ${this.#schema}.publish("aggregateType", "aggregateId", "eventType",
+        coalesce(e.json, (${textArray(largeTexts)})["largeIndex"])::json,
         decode(e.binary, 'base64'), headers, "eventId", "aggregateSeq", "schemaVersion", "contentType", destination,
         ${availableAt(sql`"delayMs"`, sql`"availableAtMs"`)}, coalesce(ordered, false))::text AS value
       FROM ROWS FROM (json_to_recordset(${JSON.stringify(events)}::json) AS (
-        "aggregateType" text, "aggregateId" text, "eventType" text, "json" text, "binary" text, headers jsonb,
-        "eventId" uuid, "aggregateSeq" bigint, "schemaVersion" integer, "contentType" text, destination text,
-        "delayMs" float8, "availableAtMs" float8, ordered boolean
+        "aggregateType" text, "aggregateId" text, "eventType" text, "json" text, "largeIndex" integer, "binary" text,
+        headers jsonb, "eventId" uuid, "aggregateSeq" bigint, "schemaVersion" integer, "contentType" text,
+        destination text, "delayMs" float8, "availableAtMs" float8, ordered boolean
       )) WITH ORDINALITY AS e
       ORDER BY ordinality`;
   }
@@ -221,6 +235,12 @@ export interface RequestKey {
 
 function availableAt(delayMs: Statement, atMs: Statement): Statement {
   return sql`coalesce(clock_timestamp() + ${delayMs} * interval '1 millisecond', to_timestamp(${atMs} / 1000))`;
+}
+
+/** An array with one parameter for each text. */
+function textArray(texts: string[]): Statement {
+  const separators = texts.map((_, index) => (index < texts.length - 1 ? "::text, " : "::text"));
+  return sql`ARRAY[${new Statement(["", ...separators], texts)}]::text[]`;
 }
 
 function guardList(guard: Guard): Statement {
