@@ -17,7 +17,7 @@ test("a pause returns the waiting leases, and wants none until it is stored", ()
 
   held.pauseFor(lease("pausing"));
   assert.equal(held.start(false, 0), undefined);
-  assert.deepEqual(held.ages(0), { pausing: 0 });
+  assert.deepEqual({ ...held.ages(0) }, { pausing: 0 });
   assert.equal(held.dropWaiting(false, 0), true);
   assert.equal(held.dropWaiting(false, 0), false);
   assert.equal(held.wanted(0), 0);
@@ -36,7 +36,7 @@ test("the leases of a call that began before a pause go back, even after the pau
   held.finish(lease("pausing"), "recorded", 0);
   held.add([lease("late")], generation, 0);
 
-  assert.deepEqual(held.ages(0), {});
+  assert.deepEqual({ ...held.ages(0) }, {});
   assert.equal(held.dropWaiting(false, 0), true);
 
   held.add([lease("fresh")], held.generation, 0);

@@ -116,7 +116,8 @@ export class Held {
 
   /** The argument `held` of `dispatch_leases`. */
   ages(now: number): Report["held"] {
-    const held: Report["held"] = {};
+    // V8 would make a new hidden class for each id that is added to an object literal.
+    const held = Object.create(null) as Report["held"];
     for (const id of this.#unrecorded) held[id] = 0;
     for (const { lease } of this.#waiting) held[lease.id] = null;
     for (const [id, since] of this.#running) held[id] = Math.round(now - since);
