@@ -45,7 +45,7 @@ def arguments_of(given: Event | TypedEvent) -> Arguments:
             _json.check(event.json_text)
         arguments["payload"] = _text(event.json_text, "payload")
     elif event.binary is not None:
-        arguments["payload_binary"] = bytes(memoryview(event.binary))
+        arguments["payload_binary"] = event.binary if type(event.binary) is bytes else bytes(memoryview(event.binary))
     if headers := with_context(event.headers):
         for name, value in headers.items():
             _check_header(name, value)

@@ -29,17 +29,21 @@ _ARGUMENTS = {
     "available_us": f"available_at => timestamptz 'epoch' + {_BIGINT} {_MICROSECONDS}",
     "ordered": "ordered => CAST(? AS boolean)",
 }
-# PostgreSQL calls a volatile function in the order of ORDER BY.
+# The first value is the events as JSON, and the second is their payloads, one after another. Inside the JSON, a payload
+# would be escaped and parsed once more. PostgreSQL calls a volatile function in the order of ORDER BY.
 _PUBLISH_ALL = f"""SELECT @publish(
-  aggregate_type, aggregate_id, event_type, payload::json, decode(payload_binary, 'hex'), headers::jsonb, event_id,
-  aggregate_seq, schema_version, content_type, destination,
+  aggregate_type, aggregate_id, event_type,
+  convert_from(substring(payloads FROM payload_offset + 1 FOR json_bytes), 'UTF8')::json,
+  substring(payloads FROM payload_offset + 1 FOR binary_bytes),
+  headers::jsonb, event_id, aggregate_seq, schema_version, content_type, destination,
   coalesce(clock_timestamp() + delay_us {_MICROSECONDS}, timestamptz 'epoch' + available_us {_MICROSECONDS}),
   coalesce(ordered, false))::text
 FROM ROWS FROM (json_to_recordset({_TEXT}::json) AS (
-  aggregate_type text, aggregate_id text, event_type text, payload text, payload_binary text, headers text,
-  event_id uuid, aggregate_seq bigint, schema_version integer, content_type text, destination text, delay_us bigint,
-  available_us bigint, ordered boolean
+  aggregate_type text, aggregate_id text, event_type text, payload_offset integer, json_bytes integer,
+  binary_bytes integer, headers text, event_id uuid, aggregate_seq bigint, schema_version integer, content_type text,
+  destination text, delay_us bigint, available_us bigint, ordered boolean
 )) WITH ORDINALITY
+CROSS JOIN (SELECT CAST(? AS bytea) AS payloads) AS given
 ORDER BY ordinality"""
 
 
@@ -49,16 +53,35 @@ def _publish_sql(names: tuple[str, ...]) -> str:
     return f"SELECT @publish({', '.join(_ARGUMENTS[name] for name in names)})::text"
 
 
+def _values_of_all(events: list[Arguments]) -> list[Any]:
+    """The two values of `_PUBLISH_ALL`."""
+    described = []
+    payloads = []
+    offset = 0
+
+    for event in events:
+        fields = {**event, "payload_offset": offset}
+        payload = b""
+        if "payload" in fields:
+            payload = fields.pop("payload").encode()
+            fields["json_bytes"] = len(payload)
+        elif "payload_binary" in fields:
+            payload = fields.pop("payload_binary")
+            fields["binary_bytes"] = len(payload)
+
+        described.append(fields)
+        payloads.append(payload)
+        offset += len(payload)
+
+    return [_json.dumps(described), b"".join(payloads)]
+
+
 async def publish(db: Executor, schema: str, events: list[Arguments], payload_bytes_max: int) -> list[str]:
     """The function `payload_max` limits the payload, not `payload_bytes_max`."""
     if len(events) == 1:
         sql, values = _publish_sql(tuple(events[0])), list(events[0].values())
     else:
-        hexed = [
-            {**event, "payload_binary": event["payload_binary"].hex()} if "payload_binary" in event else event
-            for event in events
-        ]
-        sql, values = _PUBLISH_ALL, [_json.dumps(hexed)]
+        sql, values = _PUBLISH_ALL, _values_of_all(events)
     rows, _ = await db.run(schema, "outbox", sql, values, checks_sequence=True)
     return [row[0] for row in rows]
 
