@@ -5,12 +5,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from functools import cache
 from importlib import import_module
 from typing import Any
 
 from postbox._call_site import place
-from postbox._context import holding
 from postbox._guard import Guard
 
 _NOT_CODE = re.compile(r"""--[^\n]*|/\*.*?\*/|'[^']*'|"[^"]*"|`[^`]*`|(\$(?:[A-Za-z_]\w*)?\$).*?\1""", re.DOTALL)
@@ -19,18 +18,29 @@ _WRITE = re.compile(r"(?:^|[;()])\s*(?:INSERT|UPDATE|DELETE|MERGE|REPLACE|TRUNCA
 HINT = "hint: write through the handler's own transaction, or in `with postbox.outside_transaction():`"
 
 
-@dataclass
 class Watch:
-    """The running handler of one transaction."""
+    """The running handler of one transaction. The handler runs in this object's `with` block."""
 
-    tx: Any
-    driver: Any
-    guard: Guard
-    # What to check when the handler has ended, by the object that it concerns.
-    checks: dict[object, Callable[[], None]] = field(default_factory=dict)
+    def __init__(self, tx: Any, driver: Any, guard: Guard) -> None:
+        self.tx = tx
+        self.driver = driver
+        self.guard = guard
+        # What to check when the handler has ended, by the object that it concerns.
+        self.checks: dict[object, Callable[[], None]] = {}
+
+    def __enter__(self) -> None:
+        if "sqlalchemy.orm" in sys.modules:  # the handlers of any adapter can use it
+            _install_sqlalchemy_hooks()
+
+        self._token = _watch.set(self)
+
+    def __exit__(self, *_: object) -> None:
+        _watch.reset(self._token)
+        for check in list(self.checks.values()):
+            check()
 
     def owns(self, driver: Any) -> bool:
-        return _session_of(driver) == _session_of(self.driver)
+        return driver is self.driver or _session_of(driver) == _session_of(self.driver)
 
     def report(self) -> None:
         self.guard.reject(f"a handler writes beside its transaction at {place()}, and a retry repeats that; {HINT}")
@@ -49,7 +59,7 @@ def outside_transaction() -> Iterator[None]:
 
     It also works in async code. In the block, the worker's scoped session is a new one, which you commit.
     """
-    with holding(_is_outside, True):
+    with _is_outside.set(True):
         yield
 
 
@@ -62,18 +72,9 @@ def current() -> Watch | None:
     return None if watch is None or watch.guard.is_closed or is_outside() else watch
 
 
-@contextmanager
-def watching(tx: Any, driver: Any, guard: Guard) -> Iterator[None]:
-    if "sqlalchemy.orm" in sys.modules:  # the handlers of any adapter can use it
-        import_module("postbox._sqlalchemy_hooks")
-
-    watch = Watch(tx, driver, guard)
-    try:
-        with holding(_watch, watch):
-            yield
-    finally:
-        for check in list(watch.checks.values()):
-            check()
+@cache
+def _install_sqlalchemy_hooks() -> None:
+    import_module("postbox._sqlalchemy_hooks")
 
 
 def is_write(sql: str) -> bool:

@@ -3,7 +3,7 @@
 import socket
 import threading
 from collections.abc import Coroutine
-from contextlib import AsyncExitStack, suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Any
 
 from postbox._database import AsyncDatabase, Database, Link
@@ -14,17 +14,19 @@ from postbox._versions import private
 
 class Borrowed:
     link: Link[Any]
+    # A pooled connection is borrowed for each event, for which an exit stack is too slow.
+    _loan: AbstractAsyncContextManager[Link[Any]]
 
     def __init__(self, database: Database[Any] | AsyncDatabase[Any]) -> None:
         self._database = database
-        self._stack = AsyncExitStack()
         self._lock = threading.Lock()
         self.is_open = False
         # A duplicate, because the driver may close its own descriptor, whose number the system then reuses.
         self.descriptor: int | None = None
 
     async def open(self) -> None:
-        self.link = await self._stack.enter_async_context(self._database._connect())
+        self._loan = self._database._connect()
+        self.link = await self._loan.__aenter__()
         self.is_open = True
 
         original = _descriptor_of(self.link.driver)
@@ -80,7 +82,7 @@ class Borrowed:
     async def _release(self) -> None:
         try:
             with suppress(Exception), self.link.guard.bypassed():
-                await self._stack.aclose()
+                await self._loan.__aexit__(None, None, None)
         finally:
             with self._lock:
                 self.is_open = False

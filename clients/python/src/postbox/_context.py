@@ -29,8 +29,8 @@ def cancellation() -> threading.Event:
     return _cancellation.get(None) or threading.Event()
 
 
-def cancelled_by(signal: threading.Event) -> AbstractContextManager[None]:
-    return holding(_cancellation, signal)
+def cancelled_by(signal: threading.Event) -> AbstractContextManager[object]:
+    return _cancellation.set(signal)
 
 
 def correlation_id() -> str | None:
@@ -38,22 +38,15 @@ def correlation_id() -> str | None:
     return _correlation_id.get()
 
 
-def correlate(correlation_id: str | None) -> AbstractContextManager[None]:
+@contextmanager
+def correlate(correlation_id: str | None) -> Iterator[None]:
     """Sets the header `correlation_id` of the events that the block publishes. Tasks that it starts inherit the id.
 
     with postbox.correlate(request.headers["X-Request-Id"]):
         outbox.publish(tx, event)
     """
-    return holding(_correlation_id, correlation_id)
-
-
-@contextmanager
-def holding[T](variable: ContextVar[T], value: T) -> Iterator[None]:
-    token = variable.set(value)
-    try:
+    with _correlation_id.set(correlation_id):
         yield
-    finally:
-        variable.reset(token)
 
 
 def with_context(own: Mapping[str, str] | None) -> Mapping[str, str]:

@@ -4,7 +4,7 @@ import inspect
 import logging
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import cache, partial
 from typing import Any, NoReturn
@@ -29,7 +29,7 @@ class Guard:
         self.is_closed = False
         self._statements = 0
         # Once this is true, the guard closes by itself.
-        self.closes_if: Callable[[], bool] = lambda: False
+        self.closes_if: Callable[[], bool] | None = None
 
     @property
     def is_busy(self) -> bool:
@@ -44,7 +44,7 @@ class Guard:
             self.is_closed = True
 
     def check(self) -> None:
-        if not self.is_closed and self.closes_if():
+        if not self.is_closed and self.closes_if and self.closes_if():
             self.is_closed = True
 
         if self.is_closed and not self.is_bypassed:
@@ -74,70 +74,78 @@ class Guard:
         if self.refusal:
             raise self.refusal
 
-    @contextmanager
-    def statement(self) -> Iterator[None]:
+    def __enter__(self) -> None:
+        """Each of the application's statements runs in the guard's `with` block."""
         with self._lock:
             self.admit()
             self._statements += 1
 
+    def __exit__(self, _type: object, error: BaseException | None, _traceback: object) -> None:
         try:
-            yield
-        except Exception as error:
-            if self._has_transaction and is_rolled_back(error):
+            if self._has_transaction and isinstance(error, Exception) and is_rolled_back(error):
                 self.rolled_back_by = error
-            raise
         finally:
             with self._lock:
                 self._statements -= 1
 
-    @contextmanager
-    def bypassed(self) -> Iterator[None]:
+    def bypassed(self) -> AbstractContextManager[object]:
         """Admits the library's own statements, but not those of threads and tasks that the handler has left."""
-        token = _bypassed.set(self)
-        try:
-            yield
-        finally:
-            _bypassed.reset(token)
+        return _bypassed.set(self)
 
 
 def refuse(*_: object, **__: object) -> NoReturn:
     raise PostboxError("a handler must not end its transaction; hint: return to commit, or raise to roll back")
 
 
-@contextmanager
-def guarded(connection: Any, guard: Guard, sender: str, refused: tuple[str, ...], is_async: bool) -> Iterator[Any]:
+def guarded(
+    connection: Any, guard: Guard, sender: str, refused: tuple[str, ...], is_async: bool
+) -> AbstractContextManager[Any]:
     """The handle of a connection whose cursors send everything through its method `sender`."""
     send = send_async if is_async else send_blocking
 
-    if type(connection) is not connection.__class__ or not hasattr(type(connection), sender):
-        # A twin would bypass the tracer's or the pool's proxy, so the connection itself is guarded for a time.
-        guard.is_exposed = True
-        inner = inspect.unwrap(connection)  # the proxy's own methods call those that are replaced here
-        methods = {name: partial(_only_bypassed, guard, getattr(inner, name)) for name in refused}
-        with patched(inner, **methods, **{sender: partial(send, guard, getattr(inner, sender))}):
-            yield connection
-        return
+    is_proxy = type(connection) is not connection.__class__ or not hasattr(type(connection), sender)
+    if is_proxy:
+        return _guarded_in_place(connection, guard, sender, send, refused)
+    return _Twin(connection, guard, _twin_class(connection.__class__, sender, send, refused))
 
-    # A second object with the connection's class and state. Its cursors refer to it, and so pass the guard too.
-    cls: type = connection.__class__
-    twin: Any = object.__new__(_twin_class(cls, sender, send, refused))
-    twin.__dict__ = connection.__dict__
-    twin._guard = guard
 
-    try:
-        yield twin
-    finally:
-        if guard.is_exposed:
-            twin._guard = Guard()
+@contextmanager
+def _guarded_in_place(
+    proxy: Any, guard: Guard, sender: str, send: Callable[..., Any], refused: tuple[str, ...]
+) -> Iterator[Any]:
+    """A twin would bypass the tracer's or the pool's proxy, so the connection itself is guarded for a time."""
+    guard.is_exposed = True
+    inner = inspect.unwrap(proxy)  # the proxy's own methods call those that are replaced here
+
+    methods = {name: partial(_only_bypassed, guard, getattr(inner, name)) for name in refused}
+    with patched(inner, **methods, **{sender: partial(send, guard, getattr(inner, sender))}):
+        yield proxy
+
+
+class _Twin:
+    """Lends a second object with the connection's class and state. Its cursors refer to it, and so pass the guard."""
+
+    def __init__(self, connection: Any, guard: Guard, twin_class: type) -> None:
+        self._guard = guard
+        self._twin: Any = object.__new__(twin_class)
+        object.__setattr__(self._twin, "__dict__", connection.__dict__)
+        object.__setattr__(self._twin, "_guard", guard)
+
+    def __enter__(self) -> Any:
+        return self._twin
+
+    def __exit__(self, *_: object) -> None:
+        if self._guard.is_exposed:
+            self._twin._guard = Guard()
 
 
 def send_blocking(guard: Guard, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with guard.statement():
+    with guard:
         return method(*args, **kwargs)
 
 
 async def send_async(guard: Guard, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    with guard.statement():
+    with guard:
         return await method(*args, **kwargs)
 
 

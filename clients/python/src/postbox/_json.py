@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Callable
+from functools import cache
 from typing import Any, NoReturn
 
 from postbox._errors import InvalidEvent
@@ -24,9 +25,17 @@ def dumps(value: object) -> str:
         raise InvalidEvent(f"the value cannot be written as JSON: {error}") from error
 
 
+@cache
+def _decoder(parse_float: Callable[[str], object]) -> json.JSONDecoder:
+    """`json.loads` would build a decoder for each call, which takes longer than reading a small payload."""
+    return json.JSONDecoder(parse_constant=_refuse, parse_float=parse_float)
+
+
 def loads(text: str | bytes, parse_float: Callable[[str], object] = float) -> Any:
     try:
-        return json.loads(text, parse_constant=_refuse, parse_float=parse_float)
+        if not isinstance(text, str):
+            text = text.decode(json.detect_encoding(text), "surrogatepass")  # as in `json.loads`
+        return _decoder(parse_float).decode(text)
     except (ValueError, ArithmeticError, RecursionError) as error:
         raise InvalidEvent(f"the payload is not valid JSON: {error}") from error
 

@@ -11,7 +11,6 @@ from sqlalchemy.orm import Session
 
 from postbox._beside import is_outside, is_write
 from postbox._call_site import place
-from postbox._context import holding
 from postbox._database import Scope
 from postbox._errors import PostboxError
 from postbox._sqlalchemy_hooks import listen
@@ -87,7 +86,7 @@ class Registry(Scope):
     @asynccontextmanager
     async def in_transaction(self, source: Callable[[], Any]) -> AsyncIterator[Callable[[], None]]:
         async with _OwnSession(self._make_session).checked() as own:
-            with holding(self._source, lambda: own.get() if is_outside() else source()):
+            with self._source.set(lambda: own.get() if is_outside() else source()):
                 yield own.check_committed
 
     @asynccontextmanager
@@ -97,7 +96,7 @@ class Registry(Scope):
         make_session = await self._maker_in(test) if is_joined else self._make_session
 
         async with _OwnSession(make_session).checked() as own:
-            with holding(self._source, own.get):
+            with self._source.set(own.get):
                 yield
 
     @asynccontextmanager

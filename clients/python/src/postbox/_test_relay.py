@@ -13,7 +13,7 @@ from postbox._event import ReceivedEvent
 from postbox._test_transaction import atomic, run_handler
 from postbox._worker.carrier import unwrapped
 from postbox._worker.consumer import AnyConsumer, AsyncConsumer
-from postbox._worker.lease import EVENT_COLUMNS, event_of
+from postbox._worker.lease import EVENT_COLUMNS, by_name, event_of
 
 # More events than this in one call probably publish each other without end.
 _EVENTS_MAX = 10_000
@@ -49,7 +49,7 @@ def event_in_outbox(row: Sequence[Any]) -> ReceivedEvent:
     """Reads a row of `COLUMNS`."""
     *columns, created_us = row
     published_at = _EPOCH + timedelta(microseconds=int(created_us))
-    return event_of(dict(zip(EVENT_COLUMNS, columns, strict=True)), published_at)
+    return event_of(by_name(EVENT_COLUMNS, columns), published_at)
 
 
 @dataclass(frozen=True)

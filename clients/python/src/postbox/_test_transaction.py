@@ -7,7 +7,7 @@ from importlib import import_module
 from typing import Any
 from unittest.mock import NonCallableMock
 
-from postbox._beside import watching
+from postbox._beside import Watch
 from postbox._database import Scope
 from postbox._drivers import IN_TRANSACTION
 from postbox._errors import NotInTransaction
@@ -95,7 +95,7 @@ def _watched(tx: Any, driver: Any, guard: Guard) -> Iterator[None]:
     if package_of(tx) == "django":
         aliases = import_module("postbox.django._link").refusing_other_aliases(tx.alias, guard)
 
-    with aliases, watching(current, driver, guard):
+    with aliases, Watch(current, driver, guard):
         yield
 
 

@@ -92,7 +92,7 @@ class _Handle(_private(asyncpg.connection, "_ConnectionProxy")):  # type: ignore
         return self._awaited(result) if inspect.iscoroutine(result) else result
 
     async def _awaited(self, statement: Any) -> Any:
-        with closing(statement), self._guard.statement():
+        with closing(statement), self._guard:
             return await statement
 
 

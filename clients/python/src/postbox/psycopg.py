@@ -5,7 +5,6 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
-    AsyncExitStack,
     asynccontextmanager,
     suppress,
 )
@@ -60,9 +59,8 @@ def async_database(
 
     @asynccontextmanager
     async def link() -> AsyncIterator[_Link]:
-        async with AsyncExitStack() as stack:
-            manager = await AsyncConnection.connect(connect) if isinstance(connect, str) else connect()
-            yield await _link(await stack.enter_async_context(manager), connect)
+        async with await AsyncConnection.connect(connect) if isinstance(connect, str) else connect() as connection:
+            yield await _link(connection, connect)
 
     return AsyncDatabase(link)
 
@@ -98,11 +96,14 @@ class _Link(Link[Any]):
     takes_commit = True
 
     def __init__(self, connection: Any, connect: object) -> None:
-        if connection.info.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
+        if connection.pgconn.transaction_status in (TransactionStatus.INTRANS, TransactionStatus.INERROR):
             raise PostboxError("the new connection is already in a transaction; hint: commit after setting it up")
 
         super().__init__(connection, PsycopgWire(connection))
         self.is_async = isinstance(connection, AsyncConnection)
+        # Both belong to the open transaction.
+        self._handle: AbstractContextManager[Any] | None = None
+        self._was_autocommit = False
 
         if pool := _pool_of(connection, connect):
             self.is_kept = False
@@ -110,9 +111,9 @@ class _Link(Link[Any]):
 
     async def _begin(self) -> Any:
         # psycopg begins at the first statement. It does so again after a handler's ROLLBACK, so no later write stays.
-        previous = await self.wire.set_autocommit(False)
-        self._block.push_async_callback(self.wire.set_autocommit, previous)
-        return self._block.enter_context(_guarded(self.driver, self.guard))
+        self._was_autocommit = await self.wire.set_autocommit(False)
+        self._handle = _guarded(self.driver, self.guard)
+        return self._handle.__enter__()
 
     async def executor(self, tx: Any) -> Executor:
         return (AsyncPsycopg if self.is_async else Psycopg)(self.driver, may_begin=True)
@@ -131,13 +132,24 @@ class _Link(Link[Any]):
 
     async def commit(self) -> None:
         with self.guard.bypassed():
-            await resolved(self.driver.commit())
-        await super().commit()
+            if self.driver.pgconn.transaction_status != TransactionStatus.IDLE:  # a worker has sent COMMIT as SQL
+                await resolved(self.driver.commit())
+            await self._end()
 
     async def roll_back(self) -> None:
         with self.guard.bypassed():
             await resolved(self.driver.rollback())
-        await super().roll_back()
+            await self._end()
+
+    async def _end(self) -> None:
+        """Undoes `_begin`. The exit stack `_block` would cost each event more than these lines."""
+        if self._handle is None:
+            return
+
+        self._handle.__exit__(None, None, None)
+        self._handle = None
+        if self._was_autocommit:
+            await self.wire.set_autocommit(True)
 
     async def discard(self) -> None:
         self.driver.pgconn.finish()  # with some pools, `close` only returns the connection

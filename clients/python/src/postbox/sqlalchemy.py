@@ -218,7 +218,7 @@ class _Link(Link[Any]):
             return self.guard.close()
 
         try:
-            with self.guard.statement(), suppress(Exception):  # the rollback reports a broken connection
+            with self.guard, suppress(Exception):  # the rollback reports a broken connection
                 probe = super().is_intact()
                 self._was_intact = util.await_only(probe) if self.is_async else run_blocking(probe)
         finally:

@@ -13,7 +13,7 @@ from itertools import filterfalse, groupby
 from time import monotonic
 from typing import Any
 
-from postbox._beside import watching
+from postbox._beside import Watch
 from postbox._borrowed import Borrowed
 from postbox._context import cancelled_by
 from postbox._database import AsyncDatabase, Link
@@ -121,7 +121,7 @@ class Attempt:
             ]
 
             async with self._run.database._scope.in_transaction(lambda: tx):
-                with link.around_handler(), watching(tx, link.driver, link.guard):
+                with link.around_handler(), Watch(tx, link.driver, link.guard):
                     for is_repeat, calls in parts:
                         with repeating(tx, link.driver, link.guard) if is_repeat else nullcontext():
                             await self._handle_and_flush(link, tx, calls)

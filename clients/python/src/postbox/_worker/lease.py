@@ -5,6 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from itertools import groupby
+from operator import itemgetter
 from typing import Any
 
 from postbox._event import ReceivedEvent
@@ -25,7 +26,7 @@ EVENT_COLUMNS = (
 )
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class Lease:
     id: str
     events: list[ReceivedEvent]
@@ -37,30 +38,47 @@ class Lease:
 
 
 def event_of(row: Mapping[str, Any], published_at: datetime) -> ReceivedEvent:
-    fields: dict[str, Any] = {name: _decoded(row.get(name)) for name in EVENT_COLUMNS if name != "payload"}
-    fields["payload"] = row.get("payload")
-    fields["headers"] = json.loads(row["headers"])
+    """The payload may be hexadecimal text."""
+    seq = row.get("aggregate_seq")
+    payload = row.get("payload")
+    if payload is not None:
+        payload = bytes.fromhex(payload) if isinstance(payload, str) else bytes(payload)
 
-    if (seq := fields["aggregate_seq"]) is not None:
-        fields["aggregate_seq"] = int(seq)
-    if (payload := fields["payload"]) is not None:
-        fields["payload"] = bytes.fromhex(payload) if isinstance(payload, str) else bytes(payload)
-    return ReceivedEvent(**fields, published_at=published_at, is_backfill=bool(row.get("is_backfill")))
+    return ReceivedEvent(
+        event_id=row["event_id"],
+        event_type=row["event_type"],
+        aggregate_type=row["aggregate_type"],
+        aggregate_id=row["aggregate_id"],
+        aggregate_seq=None if seq is None else int(seq),
+        schema_version=row["schema_version"],
+        content_type=row["content_type"],
+        headers={} if row["headers"] == "{}" else json.loads(row["headers"]),
+        payload=payload,
+        topic=row["topic"],
+        attempts=row["attempts"],
+        published_at=published_at,
+        is_backfill=bool(row.get("is_backfill")),
+    )
+
+
+def by_name(names: Sequence[str], row: Sequence[Any]) -> dict[str, Any]:
+    """MySQL may send any text as bytes."""
+    return {name: value if name == "payload" else _decoded(value) for name, value in zip(names, row, strict=False)}
 
 
 def named(rows: Iterable[Sequence[Any]]) -> list[dict[str, Any]]:
     """Gives MySQL's event rows the keys of PostgreSQL's events. Their last column is a JSON object with more keys."""
-    return [dict(zip(("lease", *EVENT_COLUMNS), row, strict=False)) | json.loads(row[-1]) for row in rows]
+    return [by_name(("lease", *EVENT_COLUMNS), row) | json.loads(row[-1]) for row in rows]
 
 
 def leases_of(rows: Iterable[Mapping[str, Any]]) -> list[Lease]:
-    groups = groupby(rows, lambda row: _decoded(row["lease"]))
+    groups = groupby(rows, itemgetter("lease"))
     return [_lease_of(lease_id, list(group)) for lease_id, group in groups]
 
 
 def _lease_of(lease_id: str, rows: list[Mapping[str, Any]]) -> Lease:
     events = [event_of(row, _time_of(row["published_at"])) for row in rows]
-    repeat_ids = frozenset(_decoded(row["event_id"]) for row in rows if row["is_repeat"])
+    repeat_ids = frozenset([row["event_id"] for row in rows if row["is_repeat"]])
     return Lease(lease_id, events, repeat_ids)
 
 

@@ -20,6 +20,9 @@ from postbox._worker.turns import Turns, turns_of
 _KEEP_WHILE_WAITING_S = 1.0
 # For this long after the server has refused a connection, the worker runs only the handlers that its others can serve.
 _LIMITED_S = 5.0
+# A pool that has a free connection lends it within this time. A slot that made room earlier would have to borrow anew
+# itself, and so would end the next slot.
+_OPEN_PATIENCE_S = 0.05
 
 
 class Line:
@@ -79,7 +82,8 @@ class Lines:
         # The most connections that the worker has had at once since the server began to refuse further ones.
         self._connections_max = 0
         self.turns: Turns | None = None
-        self.waiting = 0
+        # For each line that waits for a connection, the time from which the running slots must make room for it.
+        self._waiting: list[float] = []
         self.lent = 0
         self.dispatcher = self._new_line()
         # Stores the failures of all handlers without a transaction.
@@ -97,9 +101,17 @@ class Lines:
 
     @property
     def is_contended(self) -> bool:
-        """Whether another line needs a connection, so that none should keep its own for long. Safe in any thread."""
+        """Whether another line needs a connection, so that the dispatcher should not keep its own to listen."""
+        return bool(self._waiting) or self._lacks_turns
+
+    def must_make_room(self, now: float) -> bool:
+        """Whether a slot must give up its connection and its turn after its present lease. Safe in any thread."""
+        return self._lacks_turns or min(self._waiting.copy(), default=inf) <= now
+
+    @property
+    def _lacks_turns(self) -> bool:
         turns = self.turns
-        return self.waiting > 0 or (turns is not None and turns.is_contended)
+        return turns is not None and turns.is_contended
 
     @property
     def _is_limited(self) -> bool:
@@ -193,12 +205,13 @@ class Lines:
                     await self._discard(line)
 
     @contextmanager
-    def _as_waiting(self) -> Iterator[None]:
-        self.waiting += 1
+    def _as_waiting(self, patience_s: float = 0) -> Iterator[None]:
+        urgent_at = time.monotonic() + patience_s
+        self._waiting.append(urgent_at)
         try:
             yield
         finally:
-            self.waiting -= 1
+            self._waiting.remove(urgent_at)
 
     async def _connect(self, line: Line) -> None:
         may_share = self._is_scarce and not self._database._is_thread_local
@@ -268,7 +281,7 @@ class Lines:
         deadline = time.monotonic() + self._timeout_s
         opening = line.runner.start(line.borrowed.open())
 
-        with self._as_waiting():
+        with self._as_waiting(_OPEN_PATIENCE_S):
             while (left_s := deadline - time.monotonic()) > 0 and not opening.cancelled():
                 await asyncio.wait([opening], timeout=min(left_s, _KEEP_WHILE_WAITING_S))
                 if opening.done() and not opening.cancelled():

@@ -90,10 +90,11 @@ class Slot:
 
     def _start_next(self, borrowed: Borrowed) -> bool:
         run = self._run
-        if not run.may_start() or (self.has_transaction and (borrowed.link.is_broken or run.lines.is_contended)):
+        now = monotonic()
+        must_end = self.has_transaction and (borrowed.link.is_broken or run.lines.must_make_room(now))
+        if must_end or not run.may_start():
             return False
 
-        now = monotonic()
         lease = run.held.replace(self.attempt.lease, now, self._suits)
         if lease is None:
             return False

@@ -115,7 +115,7 @@ class _WorkerLink(_Link):
 
     def execute(self, execute: Callable[..., Any], *arguments: Any) -> Any:
         private("django", self.connection, "validate_thread_sharing")()  # Django checks only a new cursor
-        with self.guard.statement():
+        with self.guard:
             return execute(*arguments)
 
     @contextmanager
