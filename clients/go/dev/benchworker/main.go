@@ -1,19 +1,20 @@
-// This program runs one contender of `cargo x bench workers`, and prints its rate in events per second.
+// This program runs one contender of `cargo x bench workers`, and prints its rate in events per second, and the
+// process's CPU time for each event in microseconds.
 //
 // Usage: benchworker MODE URL EVENTS BYTES
 package main
 
 import (
 	"context"
+	"crypto/rand"
+	"encoding/hex"
 	"fmt"
 	"log"
 	"os"
 	"strconv"
-	"sync/atomic"
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"postbox"
@@ -29,30 +30,18 @@ const (
 	slowCall        = time.Second
 )
 
-type executor interface {
-	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
+// order is the payload of every contender's events.
+type order struct {
+	Text string `json:"text"`
 }
 
-// effects times the handlers, from the first call to the last write.
-type effects struct {
-	expected int64
-	// delay precedes each write.
-	delay   time.Duration
-	written atomic.Int64
-	start   atomic.Pointer[time.Time]
-	elapsed chan time.Duration
-}
+func (order) EventMeta() postbox.Meta { return postbox.Meta{Type: "order"} }
 
-func (e *effects) write(ctx context.Context, db executor, event string) error {
-	now := time.Now()
-	e.start.CompareAndSwap(nil, &now)
-	time.Sleep(e.delay)
-
-	_, err := db.Exec(ctx, "INSERT INTO effect VALUES ($1)", event)
-	if e.written.Add(1) == e.expected {
-		e.elapsed <- time.Since(*e.start.Load())
-	}
-	return err
+// randomOrder has size hexadecimal digits, which compress badly.
+func randomOrder(size int) order {
+	random := make([]byte, size/2+1)
+	rand.Read(random)
+	return order{Text: hex.EncodeToString(random)[:size]}
 }
 
 func main() {
@@ -61,7 +50,7 @@ func main() {
 	events := must(strconv.ParseInt(os.Args[3], 10, 64))
 	size := must(strconv.Atoi(os.Args[4]))
 
-	effects := &effects{expected: events, elapsed: make(chan time.Duration, 1)}
+	effects := &effects{expected: events, spent: make(chan cost, 1)}
 	concurrency := handlers
 	config := must(pgxpool.ParseConfig(os.Args[2]))
 	config.MaxConns = handlers + 4
@@ -77,22 +66,34 @@ func main() {
 	switch mode {
 	case "postbox":
 		consumer := newConsumer(pool, concurrency)
-		consumer.HandleOther(func(ctx context.Context, tx pgx.Tx, message *postbox.Message) error {
+		postbox.Handle(consumer, func(ctx context.Context, tx pgx.Tx, _ order, message *postbox.Message) error {
 			return effects.write(ctx, tx, message.ID)
+		})
+		stop = startPostbox(ctx, consumer)
+	case "postbox-list":
+		consumer := newConsumer(pool, concurrency)
+		postbox.HandleBatch(consumer, func(ctx context.Context, tx pgx.Tx, orders []postbox.Received[order]) error {
+			ids := make([]string, len(orders))
+			for i, received := range orders {
+				ids[i] = received.Message.ID
+			}
+			return effects.writeAll(ctx, tx, ids)
 		})
 		stop = startPostbox(ctx, consumer)
 	case "postbox-without-transaction", "postbox-slow-calls":
 		consumer := newConsumer(pool, concurrency)
-		consumer.HandleOtherWithoutTransaction(func(ctx context.Context, message *postbox.Message) error {
+		postbox.HandleWithoutTransaction(consumer, func(ctx context.Context, _ order, message *postbox.Message) error {
 			return effects.write(ctx, pool, message.ID)
 		})
 		stop = startPostbox(ctx, consumer)
 	case "river", "river-transactional":
 		stop = startRiver(ctx, &riverWorker{pool: pool, effects: effects, isTransactional: mode != "river"}, size)
+	case "bare":
+		stop = startBare(ctx, pool, effects, size)
 	default:
 		log.Fatalf("unknown mode %q", mode)
 	}
-	elapsed := <-effects.elapsed
+	spent := <-effects.spent
 	stop()
 
 	var rows, distinct int64
@@ -100,7 +101,10 @@ func main() {
 	if rows != events || distinct != events {
 		log.Fatalf("%d of %d events had %d effects", distinct, events, rows)
 	}
-	fmt.Printf("{\"rate\": %.0f}\n", float64(events)/elapsed.Seconds())
+
+	rate := float64(events) / spent.elapsed.Seconds()
+	cpuMicros := float64(spent.cpu.Microseconds()) / float64(events)
+	fmt.Printf("{\"rate\": %.0f, \"cpu_us\": %.1f}\n", rate, cpuMicros)
 }
 
 func newConsumer(pool *pgxpool.Pool, concurrency int) *postbox.Consumer[pgx.Tx] {

@@ -6,7 +6,6 @@ import (
 	"os"
 	"slices"
 	"strconv"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -14,8 +13,6 @@ import (
 	"github.com/riverqueue/river/riverdriver/riverpgxv5"
 	"github.com/riverqueue/river/rivermigrate"
 )
-
-type order struct{ Payload string }
 
 func (order) Kind() string { return "order" }
 
@@ -54,7 +51,7 @@ func startRiver(ctx context.Context, worker *riverWorker, size int) (stop func()
 		Workers:       workers,
 	}))
 
-	job := river.InsertManyParams{Args: order{strings.Repeat("x", size)}}
+	job := river.InsertManyParams{Args: randomOrder(size)}
 	must(client.InsertManyFast(ctx, slices.Repeat([]river.InsertManyParams{job}, int(worker.effects.expected))))
 	must(worker.pool.Exec(ctx, "ANALYZE river_job; CHECKPOINT"))
 

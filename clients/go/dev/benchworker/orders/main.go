@@ -64,9 +64,11 @@ func main() {
 	stop := func() {}
 	switch mode := os.Args[1]; mode {
 	case "postbox":
-		s.publish, stop = startPostbox(ctx, s, 1)
+		s.publish, stop = startPostbox(ctx, s, 1, s.handleEach)
 	case "postbox-batch":
-		s.publish, stop = startPostbox(ctx, s, batch)
+		s.publish, stop = startPostbox(ctx, s, batch, s.handleEach)
+	case "postbox-list":
+		s.publish, stop = startPostbox(ctx, s, 0, s.handleLists)
 	case "river":
 		s.publish, stop = startRiver(ctx, s, 0)
 	case "river-5ms":
@@ -126,6 +128,14 @@ func (s *shop) place(ctx context.Context, placed order) {
 func (s *shop) bill(ctx context.Context, tx pgx.Tx, placed order) error {
 	_, err := tx.Exec(ctx, "INSERT INTO invoices (order_id) VALUES ($1)", placed.ID)
 	s.billed <- struct{}{}
+	return err
+}
+
+func (s *shop) billAll(ctx context.Context, tx pgx.Tx, orderIDs []int) error {
+	_, err := tx.Exec(ctx, "INSERT INTO invoices (order_id) SELECT unnest($1::bigint[])", orderIDs)
+	for range orderIDs {
+		s.billed <- struct{}{}
+	}
 	return err
 }
 
