@@ -44,7 +44,7 @@ export class TestRelay<Tx> {
 
     this.#store = first.store;
     this.#tx = tx;
-    this.#inboxes = new Map(consumers.map((consumer): [Consumer<Tx>, Inbox] => [consumer, new Map()]));
+    this.#inboxes = new Map(consumers.map((consumer) => [consumer, new Map<string, number | "applied">()]));
   }
 
   /**
