@@ -41,7 +41,7 @@ class Round:
         # Stops the contender after the last write.
         self.stop: Callable[[], object] = lambda: None
 
-    def new_document(self) -> dict[str, str]:
+    def new_document(self) -> dict[str, Any]:
         """Random digits compress badly."""
         return {"text": secrets.token_hex(self._payload_bytes)[: self._payload_bytes]}
 

@@ -11,8 +11,6 @@ from itertools import batched
 from typing import Any
 
 import asyncpg
-import oban
-import oban.schema
 import pgqueuer
 import procrastinate
 import uvloop
@@ -72,13 +70,17 @@ async def run_procrastinate(measured: Round) -> None:
     async with app.open_async(), asyncpg_pool(measured.url, CONNECTIONS) as pool:
         await app.schema_manager.apply_schema_async()
         for size in portions(measured):
-            await bill.batch_defer_async(*(dict(measured.new_document()) for _ in range(size)))
+            await bill.batch_defer_async(*(measured.new_document() for _ in range(size)))
         await pool.execute("ANALYZE")
 
         await app.run_worker_async(concurrency=JOBS_HELD_MAX, wait=False, delete_jobs="successful")
 
 
 async def run_oban(measured: Round) -> None:
+    # Its dependencies are installed only for this mode.
+    import oban
+    import oban.schema
+
     has_ended = asyncio.Event()
 
     # Oban has parsed the payload.
@@ -88,12 +90,13 @@ async def run_oban(measured: Round) -> None:
             measured.note_call()
             await insert(measured, pool, job.id)
 
+    new_job = Bill.new  # type: ignore[attr-defined]  # the decorator adds this method
     own_pool = AsyncConnectionPool(measured.url, max_size=CONNECTIONS, open=False)
     async with own_pool, asyncpg_pool(measured.url, CONNECTIONS) as pool:
         await oban.schema.install(own_pool)
         queue = oban.Oban(pool=own_pool, queues={"default": JOBS_HELD_MAX})
         for size in portions(measured):
-            await queue.enqueue_many([Bill.new(measured.new_document()) for _ in range(size)])
+            await queue.enqueue_many([new_job(measured.new_document()) for _ in range(size)])
         await pool.execute("ANALYZE")
 
         measured.stop = has_ended.set
