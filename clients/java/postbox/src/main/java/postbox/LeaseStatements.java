@@ -2,9 +2,12 @@ package postbox;
 
 import java.sql.Connection;
 import java.sql.SQLException;
+import org.postgresql.PGConnection;
+import org.postgresql.jdbc.AutoSave;
 
 /** The worker's own statements inside a handler's transaction. */
 record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
+    private static final String SAVEPOINT = "SAVEPOINT postbox_handler";
     /** A handler's role must not stay in the session, and may be unable to call {@code finish_lease}. */
     private static final String FINISH_POSTGRES = """
         SELECT set_config('role', current_setting('postbox.role'), false) IS NOT NULL AS is_intact
@@ -17,11 +20,18 @@ record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
 
         if (dialect instanceof MySqlDialect) {
             Sql.query(tx, "CALL " + call, _ -> null, lease.id());
+        } else if (mayShareSavepoint()) {
+            Sql.query(tx, "SELECT " + call + "; " + SAVEPOINT, _ -> null, lease.id());
         } else {
             Sql.query(tx, "SELECT " + call, _ -> null, lease.id());
-            // With cleanupSavepoints, PostgreSQL's driver would release a savepoint that shares a statement.
-            Sql.execute(tx, "SAVEPOINT postbox_handler");
+            Sql.execute(tx, SAVEPOINT);
         }
+    }
+
+    /** With autosave, PostgreSQL's driver can release a savepoint that shares a statement, together with its own. */
+    private boolean mayShareSavepoint() throws SQLException {
+        boolean isKnownDriver = OptionalClasses.PGJDBC && tx.isWrapperFor(PGConnection.class);
+        return isKnownDriver && tx.unwrap(PGConnection.class).getAutosave() == AutoSave.NEVER;
     }
 
     /** Call this before any other statement follows the handler's. Only MySQL needs to be asked. */
@@ -50,7 +60,7 @@ record LeaseStatements(Connection tx, Dialect dialect, Lease lease) {
     /** Returns whether the handler has ended the transaction. This works even if an error has aborted it. */
     boolean probe() throws SQLException {
         try {
-            Sql.execute(tx, "ROLLBACK TO SAVEPOINT postbox_handler");
+            Sql.execute(tx, "ROLLBACK TO " + SAVEPOINT);
             return false;
         } catch (SQLException error) {
             if (Failures.isMissingSavepoint(error)) {
