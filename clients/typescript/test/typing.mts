@@ -56,6 +56,10 @@ export function lists(consumer: Consumer<ClientBase>, names: string[]): void {
 
   consumer.onBatch([OrderPlaced, OrderPaid, "cart.emptied"], (tx, list) => tx.query("SELECT $1", [list.map(describe)]));
   consumer.onBatchWithoutTransaction([OrderPlaced, OrderPaid], (list) => Promise.resolve(list[0]?.data.id));
+  consumer.onBatch([OrderPlaced, "cart.emptied"], (tx, list) => {
+    const orders = list.filter((one) => one.eventType === "order.placed");
+    return tx.query("SELECT $1", [orders.map(({ data }) => data.note)]);
+  });
   consumer.onBatchWithoutTransaction(names, (list) => Promise.resolve(list[0]?.payload));
   // @ts-expect-error Only one of the two types has this field.
   consumer.onBatchWithoutTransaction([OrderPlaced, OrderPaid], (list) => Promise.resolve(list[0]?.data.amount));
