@@ -47,6 +47,9 @@ def test_handlers_get_every_field_and_continue_the_trace(queue):
 @pytest.mark.parametrize("batch", [1, 10])
 def test_payloads_of_any_size_reach_their_own_handlers_unchanged(queue, batch):
     queue.register(attempts_max=1)
+    if queue.db.kind == "postgres":
+        queue.db.sql(f"ALTER DATABASE {queue.db.name} SET bytea_output = escape")
+
     sizes = [0, 4_096, 4_097, 1, 20_000, 5_000, 40_000]
     payloads = {str(size): random.Random(size).randbytes(size) for size in sizes}
     payloads |= {"compressible": b"\0\\x" * 10_000, "tombstone": None}

@@ -34,6 +34,20 @@ async fn other_types(_: &mut PgTransaction<'_>, event: &QueuedEvent) -> Result<(
     Err(HandlerError::unhandled(event))
 }
 
+async fn bill_all(tx: &mut PgTransaction<'_>, events: &[QueuedEvent]) -> Result<(), HandlerError> {
+    let mut ids = Vec::new();
+    let mut totals = Vec::new();
+    for event in events {
+        let order: OrderPlaced = event.typed()?.ok_or_else(|| HandlerError::unhandled(event))?;
+        ids.push(order.id);
+        totals.push(order.total);
+    }
+
+    let insert = sqlx::query("INSERT INTO invoices (order_id, total) SELECT * FROM unnest($1, $2)");
+    insert.bind(ids).bind(totals).execute(&mut **tx).await?;
+    Ok(())
+}
+
 async fn place(tx: &mut PgTransaction<'_>) -> Result<(), Error> {
     let seq = postbox::next_seq(&mut *tx, "order", "42").await?;
     let placed = Event::of(&OrderPlaced { id: 42, total: 10 })?.aggregate_seq(seq).header("tenant", "acme");
@@ -100,5 +114,23 @@ async fn a_reminder_is_sent_after_an_hour() -> Result<(), HandlerError> {
     relay.advance(&mut tx, Duration::from_secs(3600)).await?;
     relay.drain(&mut tx).await?;
     assert_eq!(mailer.orders(), ["42"]);
+    Ok(tx.rollback().await?)
+}
+
+#[tokio::test]
+async fn a_list_of_orders_is_billed() -> Result<(), HandlerError> {
+    let pool = PgPool::connect(&std::env::var("DATABASE_URL")?).await?;
+    let mut tx = pool.begin().await?;
+    let billing = Consumer::new(pool, "billing", &["order.placed"]).batches(bill_all);
+    let mut relay = TestRelay::of_batches(billing, &mut tx).await?;
+
+    for id in [-1, -2] {
+        postbox::publish(&mut tx, &Event::of(&OrderPlaced { id, total: 10 })?).await?;
+    }
+    relay.drain(&mut tx).await?;
+
+    let count = sqlx::query_scalar("SELECT count(*) FROM invoices WHERE order_id < 0");
+    let invoices: i64 = count.fetch_one(&mut *tx).await?;
+    assert_eq!(invoices, 2);
     Ok(tx.rollback().await?)
 }

@@ -2,6 +2,7 @@
 //!
 //! The suite writes one JSON request per line to standard input, and the driver answers each on standard output.
 
+mod lists;
 mod script;
 mod server;
 mod steps;

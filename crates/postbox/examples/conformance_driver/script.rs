@@ -104,7 +104,10 @@ where
 
 pub(crate) async fn call(event: QueuedEvent) -> Result<(), HandlerError> {
     eprintln!("call {};", event.event_id);
+    run_without_transaction(&event).await
+}
 
+pub(crate) async fn run_without_transaction(event: &QueuedEvent) -> Result<(), HandlerError> {
     for line in event.json::<Vec<String>>()? {
         match line.split_once(' ').unwrap_or((&line, "")) {
             ("first", _) if event.attempts > 0 => break,
@@ -140,7 +143,7 @@ async fn step(command: &str, argument: &str) -> Result<(), HandlerError> {
 }
 
 /// Boxed, because the compiler cannot otherwise prove that the generic future is `Send`.
-fn execute<'a, DB: Database>(tx: &'a mut Transaction<'_, DB>, sql: &str) -> BoxFuture<'a, sqlx::Result<()>>
+pub(crate) fn execute<'a, DB: Database>(tx: &'a mut Transaction<'_, DB>, sql: &str) -> BoxFuture<'a, sqlx::Result<()>>
 where
     for<'c> &'c mut DB::Connection: Executor<'c>,
 {

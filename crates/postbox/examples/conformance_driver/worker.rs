@@ -5,9 +5,9 @@
 
 use crate::script::Scripts;
 use crate::steps::{OrderPlaced, execute, insert_effect};
-use crate::{Database, script, text};
+use crate::{Database, lists, script, text};
 use base64::prelude::{BASE64_STANDARD, Engine};
-use postbox::worker::{Consumer, HandlerError, Middleware, Order, QueueDatabase, QueuedEvent, Telemetry};
+use postbox::worker::{Consumer, HandlerError, Middleware, Order, QueueDatabase, QueuedEvent};
 use postbox::{DatabaseError, Event, Outbox};
 use serde_json::{Value, json};
 use sqlx::mysql::MySqlPoolOptions;
@@ -47,13 +47,27 @@ pub(crate) async fn run(database: Database, request: Value, stop: watch::Receive
         let options = MySqlPoolOptions::new().max_connections(database.pool.options().get_max_connections());
         let pool = options.connect_lazy(&database.url).expect("the URL is valid");
         let scripts = Scripts { pool: pool.clone(), schema: database.schema.clone() };
-        let handler =
-            async move |tx: &mut MySqlTransaction<'_>, event: &QueuedEvent| handle_on_mysql(&scripts, tx, event).await;
-        work(configure(pool, &database, &request), until_empty, stop, handler).await
+        let consumer = configure(pool, &database, &request);
+
+        if request["list"].is_string() {
+            lists::work(consumer, scripts, &request, stop).await
+        } else {
+            let handler = async move |tx: &mut MySqlTransaction<'_>, event: &QueuedEvent| {
+                handle_on_mysql(&scripts, tx, event).await
+            };
+            work(consumer, &request, stop, handler).await
+        }
     } else {
         let scripts = Scripts { pool: database.pool.clone(), schema: database.schema.clone() };
-        let handler = async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&scripts, tx, event).await;
-        work(configure(database.pool.clone(), &database, &request), until_empty, stop, handler).await
+        let consumer = configure(database.pool.clone(), &database, &request);
+
+        if request["list"].is_string() {
+            lists::work(consumer, scripts, &request, stop).await
+        } else {
+            let handler =
+                async move |tx: &mut PgTransaction<'_>, event: &QueuedEvent| handle(&scripts, tx, event).await;
+            work(consumer, &request, stop, handler).await
+        }
     };
 
     let Err(error) = result else { return Ok(Value::Null) };
@@ -65,30 +79,31 @@ pub(crate) async fn run(database: Database, request: Value, stop: watch::Receive
 }
 
 async fn work<DB: QueueDatabase>(
-    consumer: Consumer<DB, impl Middleware>,
-    until_empty: bool,
+    consumer: Consumer<DB>,
+    request: &Value,
     mut stop: watch::Receiver<()>,
     handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
 ) -> Result<(), DatabaseError> {
-    if until_empty {
+    let logging = |name| Logging((request["middleware"] == true).then_some(name));
+    let consumer = consumer.middleware(logging("outer")).middleware(logging("inner"));
+
+    if request["until_empty"] == true {
         return consumer.run_until_empty(handler).await;
     }
     consumer.run_until(async { _ = stop.changed().await }, handler).await
 }
 
-fn configure<DB: QueueDatabase>(
-    pool: Pool<DB>,
-    database: &Database,
-    request: &Value,
-) -> Consumer<DB, ((Telemetry, Logging), Logging)> {
-    let number = |name: &str| request[name].as_u64().unwrap_or(1) as usize;
+fn configure<DB: QueueDatabase>(pool: Pool<DB>, database: &Database, request: &Value) -> Consumer<DB> {
     let mut consumer = Consumer::new(pool, text(&request["consumer"]), &["order.placed", "raw", "script"])
-        .concurrency(number("concurrency"))
-        .batch(number("batch"))
+        .concurrency(request["concurrency"].as_u64().unwrap_or(1) as usize)
         .own_session(request["own_session"] == true);
 
     if std::env::var_os("SCHEMA").is_some() {
         consumer = consumer.schema(&database.schema);
+    }
+
+    if let Some(batch) = request["batch"].as_u64() {
+        consumer = consumer.batch(batch as usize);
     }
 
     for (name, value) in request.as_object().into_iter().flatten() {
@@ -105,9 +120,7 @@ fn configure<DB: QueueDatabase>(
             _ => consumer,
         };
     }
-
-    let logging = |name| Logging((request["middleware"] == true).then_some(name));
-    consumer.middleware(logging("outer")).middleware(logging("inner"))
+    consumer
 }
 
 async fn handle_on_mysql(

@@ -2,6 +2,7 @@
 
 use super::declaration::Declaration;
 use super::dispatcher::{Dispatcher, Until};
+use super::handlers::{EachEvent, Handlers};
 use super::permits::TransactionPermits;
 use super::queue::Queue;
 use super::run::Run;
@@ -105,6 +106,7 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
         assert!(!handlers.contains_key(&event_type), "the event type {event_type:?} already has a handler");
 
         handlers.insert(event_type, Arc::new(move |event| Box::pin(handler.clone()(event))));
+        self.settings.has_only_transactions = false;
         self
     }
 
@@ -174,8 +176,10 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
 
     /// Sets how many events share a transaction, up to 10,000. The default is 1. A batch is much faster, but its slowest
     /// event delays the others. If it fails, its events run alone, and none has used an attempt.
+    ///
+    /// With [`Consumer::batches`], this is the longest list, and the default is 100.
     pub fn batch(mut self, events: usize) -> Self {
-        self.settings.batch = events.clamp(1, BATCH_MAX);
+        self.settings.batch = Some(events.clamp(1, BATCH_MAX));
         self
     }
 
@@ -267,7 +271,7 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
         stop: impl Future<Output = ()>,
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), DatabaseError> {
-        Box::pin(self.work(Until::Stopped, stop, handler)).await
+        Box::pin(self.work(Until::Stopped, stop, &EachEvent { consumer: self, handler: &handler })).await
     }
 
     /// Applies events until none is due, for tests and cron jobs. It does not wait for dead events, for those in a backoff,
@@ -282,18 +286,19 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
         &self,
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
     ) -> Result<(), DatabaseError> {
-        Box::pin(self.work(Until::Empty, std::future::pending(), handler)).await
+        let handlers = EachEvent { consumer: self, handler: &handler };
+        Box::pin(self.work(Until::Empty, std::future::pending(), &handlers)).await
     }
 
-    async fn work(
+    pub(super) async fn work(
         &self,
         until: Until,
         stop: impl Future<Output = ()>,
-        handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
+        handlers: &impl Handlers<DB>,
     ) -> Result<(), DatabaseError> {
         let mut settings = self.settings.clone();
         // `external` has the handlers without a transaction.
-        if settings.batch > 1 && !settings.external.is_empty() {
+        if settings.batch > Some(1) && !settings.external.is_empty() {
             let problem = "a handler without a transaction cannot run in a batch; hint: remove `Consumer::batch`";
             tracing::error!(error = problem, "the worker stops");
             // PB012 is the SQLSTATE with which the queue's routines refuse an invalid argument.
@@ -301,7 +306,7 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
         }
 
         let permits = TransactionPermits::of(&self.pool);
-        if settings.external.is_empty() {
+        if settings.has_only_transactions {
             // A slot without a connection would hold a lease that another worker could use. Handlers without a transaction
             // need no connection, so the pool does not limit a worker that has some.
             settings.concurrency = permits.limit(self.transactions_wanted());
@@ -309,8 +314,7 @@ impl<DB: QueueDatabase, M: Middleware> Consumer<DB, M> {
 
         let run = Run::new(Queue::new(self.pool.clone(), settings), permits);
         let Settings { consumer, concurrency, listens, is_own_session, .. } = &run.queue.settings;
-        let mut slots =
-            FuturesUnordered::from_iter((0..*concurrency).map(|_| slot::work(&run, &self.middleware, &handler)));
+        let mut slots = FuturesUnordered::from_iter((0..*concurrency).map(|_| slot::work(&run, handlers)));
 
         tokio::select! {
             biased; // a worker that was stopped beforehand takes nothing; the last two never end

@@ -10,7 +10,7 @@ use super::RECONNECT_DELAY;
 use super::held::WAIT_MAX;
 use super::pacing::{HEARTBEAT, Pacing};
 use super::protocol::{
-    QueueDatabase, Reply, Report, Request, Status, Warning, has_sqlstate, is_fatal, is_not_installed,
+    INLINE_BYTES_MAX, QueueDatabase, Reply, Report, Request, Status, Warning, has_sqlstate, is_fatal, is_not_installed,
 };
 use super::run::{Phase, Run};
 use super::unfinished::Unfinished;
@@ -232,7 +232,8 @@ impl<'a, DB: QueueDatabase> Dispatcher<'a, DB> {
 
     fn request(&mut self, max: usize, until_empty: bool, now: Instant) -> Request {
         let held = self.run.held();
-        let mut report = Report { done: held.done.clone(), until_empty, ..Report::default() };
+        let mut report =
+            Report { done: held.done.clone(), until_empty, inline_max: INLINE_BYTES_MAX, ..Report::default() };
 
         // Once per heartbeat, ask whether the worker still has the leases of its slow handlers, which are the watched ones.
         if now - self.checked_at >= HEARTBEAT {

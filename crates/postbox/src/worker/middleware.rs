@@ -2,7 +2,7 @@
 
 use super::{HandlerError, QueuedEvent};
 use std::pin::{Pin, pin};
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 /// Runs around each call of a handler, inside its transaction if it has one. Add it with
 /// [`Consumer::middleware`](super::Consumer::middleware). Code that needs the transaction belongs in a closure around
@@ -114,6 +114,44 @@ impl Middleware for Telemetry {
         if let Some(parent) = event.headers.get("traceparent") {
             crate::trace::set_parent(&span, parent);
         }
+        self.observe(span, consumer, next).await
+    }
+}
+
+impl Telemetry {
+    /// For a handler that takes a list. Its span links to the trace of each event.
+    pub(super) async fn around_list(
+        &self,
+        consumer: &str,
+        events: &[QueuedEvent],
+        next: impl Future<Output = Result<(), HandlerError>>,
+    ) -> Result<(), HandlerError> {
+        let span = tracing::info_span!(
+            "apply",
+            otel.kind = "consumer",
+            otel.status_code = tracing::field::Empty,
+            messaging.system = "postbox",
+            messaging.consumer.group.name = consumer,
+            messaging.batch.message_count = events.len() as i64, // an unsigned number would become text
+        );
+
+        #[cfg(feature = "opentelemetry")]
+        for parent in events.iter().filter_map(|event| event.headers.get("traceparent")) {
+            crate::trace::add_link(&span, parent);
+        }
+        self.observe(span, consumer, next).await
+    }
+
+    #[cfg_attr(
+        not(feature = "opentelemetry"),
+        expect(unused_variables, reason = "only the histogram names the consumer")
+    )]
+    async fn observe(
+        &self,
+        span: Span,
+        consumer: &str,
+        next: impl Future<Output = Result<(), HandlerError>>,
+    ) -> Result<(), HandlerError> {
         #[cfg(feature = "opentelemetry")]
         let next = self.durations.measure(consumer, next);
 

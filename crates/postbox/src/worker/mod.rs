@@ -2,17 +2,20 @@
 //!
 //! The handler gets a transaction. Its writes commit together with the record that the event is applied, so each event has
 //! one effect, in order per aggregate. Retries, backoff and dead events follow the consumer's policy.
-//! [`Consumer::without_transaction`] is for mail and other external calls, and [`TestRelay`] for your tests.
+//! [`Consumer::without_transaction`] is for mail and other external calls, [`Consumer::batches`] for read models and bulk
+//! APIs, and [`TestRelay`] for your tests.
 
 // The flow: `Consumer::work` runs one `dispatcher` and several slots on a single task. The dispatcher takes leases from the
 // `queue` and adds them to `held`. Each `slot` takes one lease at a time from there, and runs the handler.
 
+mod batches;
 mod consumer;
 mod declaration;
 mod dispatcher;
 mod event;
 mod external;
 mod failure_log;
+mod handlers;
 mod held;
 mod inspect;
 #[cfg(feature = "opentelemetry")]
@@ -35,6 +38,7 @@ mod timestamp;
 mod unfinished;
 mod wake;
 
+pub use batches::{BatchConsumer, BatchHandler, WithTransaction, WithoutTransaction};
 pub use consumer::{Consumer, NO_TIMEOUT};
 pub use declaration::Order;
 pub use event::{HandlerError, QueuedEvent};

@@ -117,7 +117,7 @@ impl Protocol for MySql {
     }
 
     /// The first row has the call's status, and no lease.
-    fn leased(rows: &[Self::Row]) -> Result<Vec<LeasedEvent>, Error> {
+    async fn leased(_: &mut Self::Connection, _: &str, _: &str, rows: &[Self::Row]) -> Result<Vec<LeasedEvent>, Error> {
         let mut events = Vec::new();
         for row in rows {
             if let Some(lease) = Self::text(row, "lease")? {

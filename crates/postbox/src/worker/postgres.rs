@@ -5,7 +5,9 @@ use super::QueuedEvent;
 use super::protocol::sealed::Protocol;
 use super::protocol::{Checked, Delivery, LeasedEvent, QueueDatabase, row_methods, undecodable};
 use super::wake::Wake;
+use ::sqlx::postgres::PgRow;
 use ::sqlx::{Error, PgPool, Postgres, Row};
+use std::slice;
 
 impl QueueDatabase for Postgres {}
 
@@ -53,10 +55,26 @@ impl Protocol for Postgres {
         Self::query(connection, sql).await.map(Checked::Rows)
     }
 
-    fn leased(rows: &[Self::Row]) -> Result<Vec<LeasedEvent>, Error> {
+    async fn leased(
+        connection: &mut Self::Connection,
+        schema: &str,
+        consumer: &str,
+        rows: &[Self::Row],
+    ) -> Result<Vec<LeasedEvent>, Error> {
         let reply = rows.first().ok_or(Error::RowNotFound)?;
         let events: Vec<Dispatched> = serde_json::from_str(reply.try_get("events")?).map_err(undecodable)?;
-        events.into_iter().map(Dispatched::decode).collect()
+
+        let keys = Vec::from_iter(events.iter().filter_map(|event| event.payload_key.as_deref()));
+        let mut payloads = Vec::new();
+        if !keys.is_empty() {
+            // sqlx needs a prepared statement for a binary result. `encode` does not depend on the setting `bytea_output`.
+            let keys = Self::literal(&serde_json::Value::from(keys).to_string());
+            let sql = format!("SELECT encode(payload, 'hex') FROM {schema}.read_payloads({consumer}, {keys})");
+            payloads = Self::query(connection, sql).await?;
+        }
+
+        let mut payloads = payloads.iter();
+        events.into_iter().map(|event| event.decode(&mut payloads)).collect()
     }
 
     async fn listen(pool: &PgPool, consumer: &str, is_own_session: bool, wake: &Wake) {
@@ -77,6 +95,8 @@ struct Dispatched {
     content_type: String,
     headers: String,
     payload: Option<String>,
+    /// Stands in for a large payload.
+    payload_key: Option<String>,
     topic: String,
     attempts: u32,
     #[serde(flatten)]
@@ -84,7 +104,13 @@ struct Dispatched {
 }
 
 impl Dispatched {
-    fn decode(self) -> Result<LeasedEvent, Error> {
+    /// `payloads` are the remaining rows of `read_payloads`.
+    fn decode(self, payloads: &mut slice::Iter<'_, PgRow>) -> Result<LeasedEvent, Error> {
+        let payload = match self.payload_key {
+            Some(_) => Some(payloads.next().ok_or(Error::RowNotFound)?.try_get(0)?),
+            None => self.payload.as_deref(),
+        };
+
         let event = QueuedEvent {
             event_id: self.event_id,
             event_type: self.event_type,
@@ -94,7 +120,7 @@ impl Dispatched {
             schema_version: self.schema_version,
             content_type: self.content_type,
             headers: serde_json::from_str(&self.headers).map_err(undecodable)?,
-            payload: self.payload.map(hex::decode).transpose().map_err(undecodable)?,
+            payload: payload.map(hex::decode).transpose().map_err(undecodable)?,
             topic: self.topic,
             attempts: self.attempts,
             published_at: self.delivery.published_at,

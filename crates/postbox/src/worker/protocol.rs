@@ -7,6 +7,9 @@ use std::time::{Duration, SystemTime};
 /// The length to which the queue cuts an error's text before it adds a note.
 const REASON_CHARS_MAX: usize = 3_700;
 
+/// A larger payload costs more as text in the reply of `dispatch_leases` than a further round trip does.
+pub(super) const INLINE_BYTES_MAX: usize = 4_096;
+
 // MySQL's error numbers.
 const RECORD_HAS_CHANGED: u16 = 1020;
 const UNKNOWN_DATABASE: u16 = 1049;
@@ -74,6 +77,8 @@ pub(super) struct Report {
     pub(super) without_transaction: Vec<String>,
     /// Asks for `Status::is_drained`.
     pub(super) until_empty: bool,
+    /// PostgreSQL leaves a payload with more bytes out of the reply.
+    pub(super) inline_max: usize,
 }
 
 pub(super) struct Reply {
@@ -277,8 +282,13 @@ pub(super) mod sealed {
         /// Reads a row with the columns of `take`.
         fn event(row: &Self::Row, delivery: Delivery) -> Result<QueuedEvent, Error>;
 
-        /// Reads the result of `dispatch_leases`.
-        fn leased(rows: &[Self::Row]) -> Result<Vec<LeasedEvent>, Error>;
+        /// Reads the result of `dispatch_leases`, and fetches the payloads that it has left out. `consumer` is a literal.
+        fn leased(
+            connection: &mut Self::Connection,
+            schema: &str,
+            consumer: &str,
+            rows: &[Self::Row],
+        ) -> impl Future<Output = Result<Vec<LeasedEvent>, Error>> + Send;
 
         /// Notifies `wake` whenever the consumer has new events. Never returns.
         fn listen(

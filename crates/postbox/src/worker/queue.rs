@@ -63,22 +63,26 @@ impl<DB: QueueDatabase> Queue<DB> {
     /// Takes leases, and sends the worker's heartbeat.
     pub(super) async fn dispatch(&self, request: &Request) -> Result<Reply, Error> {
         let Queue { consumer, worker, settings, .. } = self;
-        let Settings { schema, concurrency, batch, .. } = settings;
+        let Settings { schema, concurrency, statement_timeout, .. } = settings;
+        let batch = settings.batch.unwrap_or(1);
         let name = DB::literal(&settings.name);
         let held = DB::literal(&request.held);
         let max = request.max;
-        let report = DB::literal(&serde_json::to_string(&request.report).expect("strings and booleans are JSON"));
+        let report = DB::literal(&serde_json::to_string(&request.report).expect("a report is JSON"));
 
         let sql = format!(
             "CALL {schema}.dispatch_leases({consumer}, {worker}, {name}, {concurrency}, {held}, {max}, {batch}, {report})"
         );
-        let rows = self.query(DB::in_unicode(sql), settings.statement_timeout).await?;
+        let mut borrowed = self.borrow().await?;
+        let rows = within(*statement_timeout, DB::query(borrowed.connection(), DB::in_unicode(sql))).await?;
+        let events = within(*statement_timeout, DB::leased(borrowed.connection(), schema, consumer, &rows)).await?;
+        borrowed.give_back();
 
         // There is no status if the consumer was removed during the call. The next call reports that.
         let status = rows.first().map(|row| DB::text(row, "status")).transpose()?.flatten();
         let status = status.map(|json| serde_json::from_str(&json)).transpose().map_err(undecodable)?;
 
-        Ok(Reply { leases: Lease::group(DB::leased(&rows)?), status: status.unwrap_or_default() })
+        Ok(Reply { leases: Lease::group(events), status: status.unwrap_or_default() })
     }
 
     /// Ends the transactions of frozen workers, on a server whose `dispatch_leases` cannot do that.

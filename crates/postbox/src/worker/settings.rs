@@ -14,13 +14,16 @@ pub(super) struct Settings {
     pub(super) declaration: Declaration,
     /// The handlers that run without a transaction, by event type.
     pub(super) external: External,
+    /// Whether each handler needs a connection.
+    pub(super) has_only_transactions: bool,
     /// The schema as a quoted identifier.
     pub(super) schema: String,
     /// Whether the application has named the schema, and so shares it on purpose.
     pub(super) is_schema_set: bool,
     pub(super) name: String,
     pub(super) concurrency: usize,
-    pub(super) batch: usize,
+    /// `None` stands for one event in each lease.
+    pub(super) batch: Option<usize>,
     pub(super) poll_interval: Duration,
     pub(super) listens: bool,
     pub(super) is_own_session: bool,
@@ -38,11 +41,12 @@ impl Settings {
             consumer,
             declaration,
             external: External::default(),
+            has_only_transactions: true,
             schema,
             is_schema_set: false,
             name: format!("{}:{}", host.to_string_lossy(), std::process::id()),
             concurrency: CONCURRENCY,
-            batch: 1,
+            batch: None,
             poll_interval: Duration::from_millis(500),
             listens: true,
             is_own_session: false,

@@ -4,13 +4,13 @@
 //! handler fails, the *probe* rolls back to a savepoint, which shows whether the handler has ended the transaction itself.
 
 use super::failure_log::{Entry, one_line};
+use super::handlers::Handlers;
 use super::protocol::{
     Checked, Failure, Kind, Lease, QueueDatabase, has_sqlstate, is_fatal, is_missing, rolls_back_transaction,
 };
 use super::queue::{Borrowed, within};
 use super::run::{Phase, Run};
-use super::{HandlerError, IDLE_MIN, Middleware, QueuedEvent, RECONNECT_DELAY};
-use crate::repeat::{self, ConnectionId};
+use super::{HandlerError, IDLE_MIN, RECONNECT_DELAY};
 use ::sqlx::{AssertSqlSafe, Connection, Error, Transaction};
 use futures_util::FutureExt;
 use std::convert::Infallible;
@@ -26,24 +26,19 @@ const CANCELLED_PROBE_MAX: Duration = Duration::from_secs(1);
 const IN_FAILED_TRANSACTION: &str = "25P02";
 const PROBE: &str = "ROLLBACK TO SAVEPOINT postbox_handler";
 
-pub(super) async fn work<DB: QueueDatabase>(
-    run: &Run<DB>,
-    middleware: &impl Middleware,
-    handler: &impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
-) -> Infallible {
+pub(super) async fn work<DB: QueueDatabase>(run: &Run<DB>, handlers: &impl Handlers<DB>) -> Infallible {
     loop {
         let lease = run.next_lease().await;
-        // `external` has the handlers without a transaction. They rule out batches, so the first event decides.
-        let has_transaction = run.queue.settings.external.handler_of(&lease.events[0]).is_none();
+        let has_transaction = handlers.has_transaction(&lease.events[0]);
         let mut attempt =
             Attempt { run, lease: &lease, has_transaction, is_connection_clean: false, is_pausing: false };
 
         // A shutdown waits while any slot is subscribed. Recording a failure is left out, because an outage can block it.
         let busy = run.busy.subscribe();
         let result = if has_transaction {
-            Box::pin(attempt.run_in_transaction(middleware, handler)).await
+            Box::pin(attempt.run_in_transaction(handlers)).await
         } else {
-            Box::pin(attempt.run_without_transaction(middleware)).await
+            Box::pin(attempt.run_without_transaction(handlers)).await
         };
         drop(busy);
 
@@ -76,10 +71,10 @@ struct Attempt<'a, DB: QueueDatabase> {
 
 impl<DB: QueueDatabase> Attempt<'_, DB> {
     /// Runs a handler without a transaction. Only the heartbeats keep other workers from its aggregate.
-    async fn run_without_transaction(&mut self, middleware: &impl Middleware) -> Result<(), HandlerError> {
-        let event = &self.lease.events[0];
-        // The call was made when the event first arrived.
-        if event.is_repeat {
+    async fn run_without_transaction(&mut self, handlers: &impl Handlers<DB>) -> Result<(), HandlerError> {
+        let events = &self.lease.events;
+        // The calls were made when the events first arrived.
+        if events.iter().all(|event| event.is_repeat) {
             return Ok(());
         }
 
@@ -88,12 +83,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
             return Err(self.expiry().await);
         }
 
-        let settings = &self.run.queue.settings;
-        let handler = settings.external.handler_of(event).expect("the lease has no transaction");
-        let handling = AssertUnwindSafe(async {
-            middleware.around(&settings.consumer, event, async { handler(event.clone()).await }).await
-        });
-
+        let handling = AssertUnwindSafe(handlers.call(&self.run.queue.settings.consumer, None, events));
         let result = tokio::select! {
             biased; // a handler that has returned is not cancelled
             result = handling.catch_unwind() => result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic))),
@@ -104,11 +94,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         result.inspect_err(|error| self.notice_pause(error))
     }
 
-    async fn run_in_transaction(
-        &mut self,
-        middleware: &impl Middleware,
-        handler: &impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
-    ) -> Result<(), HandlerError> {
+    async fn run_in_transaction(&mut self, handlers: &impl Handlers<DB>) -> Result<(), HandlerError> {
         let run = self.run;
         let epoch = run.held().epoch();
 
@@ -133,16 +119,7 @@ impl<DB: QueueDatabase> Attempt<'_, DB> {
         let begun = within(settings.statement_timeout, borrowed.connection().begin_with(AssertSqlSafe(begin))).await;
         let mut tx = begun.map_err(|error| self.not_begun(error))?;
 
-        let handling = AssertUnwindSafe(async {
-            for event in &self.lease.events {
-                let repeating = event.is_repeat.then(|| ConnectionId::of(&*tx));
-                let call = repeat::scope(repeating, async { handler(&mut tx, event).await });
-
-                let handled = middleware.around(&settings.consumer, event, call);
-                handled.await.map_err(|error| error.of_event(event))?;
-            }
-            Ok(())
-        });
+        let handling = AssertUnwindSafe(handlers.call(&settings.consumer, Some(&mut tx), &self.lease.events));
         let handled = tokio::select! {
             biased; // a handler that has returned is not cancelled
             result = handling.catch_unwind() => Ok(result.unwrap_or_else(|panic| Err(HandlerError::of_panic(&*panic)))),

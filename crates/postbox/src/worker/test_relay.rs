@@ -1,7 +1,9 @@
 //! Runs the events that a test has published through its consumers' handlers.
 
+use super::handlers::{EachEvent, Handlers};
 use super::protocol::{Delivery, QueueDatabase, integer};
-use super::{Consumer, HandlerError, Middleware, QueuedEvent, timestamp};
+use super::settings::Settings;
+use super::{BatchConsumer, BatchHandler, Consumer, HandlerError, Middleware, QueuedEvent, timestamp};
 use crate::EventId;
 use ::sqlx::{Connection, Transaction};
 use futures_util::future::LocalBoxFuture;
@@ -61,11 +63,27 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
         connection: &mut DB::Connection,
     ) -> Result<Self, HandlerError> {
-        let schema = consumer.settings.schema.clone();
+        let relay = Self::new(consumer.settings.schema.clone(), connection).await?;
+        Ok(relay.consumer(consumer, handler))
+    }
+
+    /// Like [`TestRelay::of`], for a handler that takes a list. It gets the due events together, up to its batch.
+    ///
+    /// # Errors
+    /// The outbox cannot be read.
+    pub async fn of_batches(
+        batches: BatchConsumer<DB, impl BatchHandler<DB> + 'a>,
+        connection: &mut DB::Connection,
+    ) -> Result<Self, HandlerError> {
+        let relay = Self::new(batches.consumer.settings.schema.clone(), connection).await?;
+        Ok(relay.batches(batches))
+    }
+
+    async fn new(schema: String, connection: &mut DB::Connection) -> Result<Self, HandlerError> {
         let rows = DB::query(connection, format!("SELECT coalesce(max(id), 0) AS id FROM {schema}.outbox")).await;
         let rows = rows.map_err(|error| crate::sqlx::error_of(error).context("cannot read the outbox", "outbox"))?;
 
-        let relay = TestRelay {
+        Ok(TestRelay {
             consumers: Vec::new(),
             schema,
             start: integer::<DB>(&rows[0], "id")?,
@@ -73,8 +91,7 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
             due: HashMap::new(),
             applied: HashSet::new(),
             finished: HashSet::new(),
-        };
-        Ok(relay.consumer(consumer, handler))
+        })
     }
 
     /// Adds a further consumer.
@@ -84,6 +101,12 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
         handler: impl AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError> + 'a,
     ) -> Self {
         self.consumers.push(Box::new(Entry { consumer, handler }));
+        self
+    }
+
+    /// Adds a further consumer, whose handler takes a list.
+    pub fn batches(mut self, batches: BatchConsumer<DB, impl BatchHandler<DB> + 'a>) -> Self {
+        self.consumers.push(Box::new(batches));
         self
     }
 
@@ -105,17 +128,21 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
 
             // The sort is stable, so events that are due at the same time keep the order of their ids.
             pending.sort_by_key(|row| row.due);
-            for Pending { due, event, .. } in pending {
-                if due > self.clock || self.finished.contains(&event.event_id) {
-                    continue;
-                }
+
+            let mut ids = HashSet::new();
+            pending.retain(|row| {
+                row.due <= self.clock && !self.finished.contains(&row.event.event_id) && ids.insert(row.event.event_id)
+            });
+
+            let due = Vec::from_iter(pending.into_iter().map(|row| row.event));
+            for (index, event) in due.iter().enumerate() {
                 if events.len() == EVENTS_MAX {
                     let hint = format!("look for a cycle of handlers that publish {:?}", event.event_type);
                     return Err(format!("more than {EVENTS_MAX} events were published; hint: {hint}").into());
                 }
 
-                self.deliver(connection, &event).await?;
-                events.push(event);
+                self.deliver(connection, &due[index..]).await?;
+                events.push(event.clone());
             }
         }
     }
@@ -156,15 +183,24 @@ impl<'a, DB: QueueDatabase> TestRelay<'a, DB> {
         Ok(pending)
     }
 
-    async fn deliver(&mut self, connection: &mut DB::Connection, event: &QueuedEvent) -> Result<(), HandlerError> {
+    /// Gives the first of the due events to each consumer. A handler that takes a list also gets some of the others.
+    async fn deliver(&mut self, connection: &mut DB::Connection, due: &[QueuedEvent]) -> Result<(), HandlerError> {
         for (index, consumer) in self.consumers.iter().enumerate() {
-            if consumer.takes(&event.event_type) && !self.applied.contains(&(event.event_id, index)) {
-                consumer.apply(connection, event).await?;
-                self.applied.insert((event.event_id, index));
+            let Settings { declaration, external, .. } = consumer.settings();
+            let is_wanted = |event: &&QueuedEvent| {
+                let has_handler = declaration.includes(&event.event_type) || external.handler_of(event).is_some();
+                has_handler && !self.applied.contains(&(event.event_id, index))
+            };
+            if !is_wanted(&&due[0]) {
+                continue;
             }
+
+            let events = Vec::from_iter(due.iter().filter(is_wanted).take(consumer.list_max()).cloned());
+            consumer.apply(connection, &events).await?;
+            self.applied.extend(events.iter().map(|event| (event.event_id, index)));
         }
 
-        self.finished.insert(event.event_id);
+        self.finished.insert(due[0].event_id);
         Ok(())
     }
 }
@@ -180,61 +216,81 @@ struct Entry<DB: QueueDatabase, M, H> {
     handler: H,
 }
 
-/// An [`Entry`] without its types.
+/// An [`Entry`] or a [`BatchConsumer`], without its types.
 trait Recipient<DB: QueueDatabase> {
-    fn takes(&self, event_type: &str) -> bool;
+    fn settings(&self) -> &Settings;
 
-    fn apply<'a>(
-        &'a self,
-        connection: &'a mut DB::Connection,
-        event: &'a QueuedEvent,
-    ) -> LocalBoxFuture<'a, Result<(), HandlerError>>;
+    /// The most events for one call of `apply`.
+    fn list_max(&self) -> usize;
+
+    fn apply<'a>(&'a self, connection: &'a mut DB::Connection, events: &'a [QueuedEvent]) -> Applying<'a>;
 }
+
+type Applying<'a> = LocalBoxFuture<'a, Result<(), HandlerError>>;
 
 impl<DB: QueueDatabase, M: Middleware, H> Recipient<DB> for Entry<DB, M, H>
 where
     H: AsyncFn(&mut Transaction<'_, DB>, &QueuedEvent) -> Result<(), HandlerError>,
 {
-    fn takes(&self, event_type: &str) -> bool {
-        let settings = &self.consumer.settings;
-        // `external` has the handlers without a transaction.
-        settings.declaration.includes(event_type) || settings.external.by_type.contains_key(event_type)
+    fn settings(&self) -> &Settings {
+        &self.consumer.settings
     }
 
-    fn apply<'a>(
-        &'a self,
-        connection: &'a mut DB::Connection,
-        event: &'a QueuedEvent,
-    ) -> LocalBoxFuture<'a, Result<(), HandlerError>> {
-        let Entry { consumer: Consumer { settings, middleware, .. }, handler } = self;
-        Box::pin(async move {
-            if let Some(external) = settings.external.handler_of(event) {
-                return middleware.around(&settings.consumer, event, async { external(event.clone()).await }).await;
-            }
-
-            // Inside the test's transaction, this creates a savepoint.
-            let mut tx = connection.begin().await?;
-
-            // Only PostgreSQL refuses a handler's own commit in production.
-            let refuses_commit = DB::NAME == <::sqlx::Postgres as ::sqlx::Database>::NAME;
-            if refuses_commit {
-                DB::query(&mut tx, "SAVEPOINT postbox_handler".into()).await?;
-            }
-
-            let result = middleware.around(&settings.consumer, event, async { handler(&mut tx, event).await }).await;
-            if result.is_err() {
-                drop(tx.rollback().await); // the handler's error says more
-                return result;
-            }
-
-            // This query fails if the handler has ignored a database error. PostgreSQL would report the commit of such an
-            // aborted transaction as a success.
-            DB::query(&mut tx, "SELECT 1".into()).await?;
-
-            if refuses_commit && DB::query(&mut tx, "RELEASE SAVEPOINT postbox_handler".into()).await.is_err() {
-                return Err("the handler has ended its own transaction; hint: remove its COMMIT or ROLLBACK".into());
-            }
-            Ok(tx.commit().await?)
-        })
+    fn list_max(&self) -> usize {
+        1
     }
+
+    fn apply<'a>(&'a self, connection: &'a mut DB::Connection, events: &'a [QueuedEvent]) -> Applying<'a> {
+        let handlers = EachEvent { consumer: &self.consumer, handler: &self.handler };
+        Box::pin(async move { apply(self.settings(), &handlers, connection, events).await })
+    }
+}
+
+impl<DB: QueueDatabase, H: BatchHandler<DB>> Recipient<DB> for BatchConsumer<DB, H> {
+    fn settings(&self) -> &Settings {
+        &self.consumer.settings
+    }
+
+    fn list_max(&self) -> usize {
+        self.settings().batch.unwrap_or(1)
+    }
+
+    fn apply<'a>(&'a self, connection: &'a mut DB::Connection, events: &'a [QueuedEvent]) -> Applying<'a> {
+        Box::pin(apply(self.settings(), &self.handler, connection, events))
+    }
+}
+
+async fn apply<DB: QueueDatabase>(
+    settings: &Settings,
+    handlers: &impl Handlers<DB>,
+    connection: &mut DB::Connection,
+    events: &[QueuedEvent],
+) -> Result<(), HandlerError> {
+    if !handlers.has_transaction(&events[0]) {
+        return handlers.call(&settings.consumer, None, events).await;
+    }
+
+    // Inside the test's transaction, this creates a savepoint.
+    let mut tx = connection.begin().await?;
+
+    // Only PostgreSQL refuses a handler's own commit in production.
+    let refuses_commit = DB::NAME == <::sqlx::Postgres as ::sqlx::Database>::NAME;
+    if refuses_commit {
+        DB::query(&mut tx, "SAVEPOINT postbox_handler".into()).await?;
+    }
+
+    let result = handlers.call(&settings.consumer, Some(&mut tx), events).await;
+    if result.is_err() {
+        drop(tx.rollback().await); // the handler's error says more
+        return result;
+    }
+
+    // This query fails if the handler has ignored a database error. PostgreSQL would report the commit of such an aborted
+    // transaction as a success.
+    DB::query(&mut tx, "SELECT 1".into()).await?;
+
+    if refuses_commit && DB::query(&mut tx, "RELEASE SAVEPOINT postbox_handler".into()).await.is_err() {
+        return Err("the handler has ended its own transaction; hint: remove its COMMIT or ROLLBACK".into());
+    }
+    Ok(tx.commit().await?)
 }

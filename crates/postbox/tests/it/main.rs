@@ -22,6 +22,8 @@ mod payload;
 #[cfg(feature = "server-tests")]
 mod audit;
 #[cfg(feature = "server-tests")]
+mod batches;
+#[cfg(feature = "server-tests")]
 mod consumer;
 #[cfg(feature = "server-tests")]
 mod declare;
