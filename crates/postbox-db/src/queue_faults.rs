@@ -31,7 +31,12 @@ impl Fault {
 
 /// In the order in which to fix them. `schema` is quoted, and `version` is the queue's.
 pub fn all(dialect: Dialect, schema: &str, version: i32) -> [Fault; 3] {
-    let mut faults = [lost_receiver(schema), lost_leases(dialect, schema), lost_lanes(dialect, schema, version)];
+    let events = format!("{schema}.queue");
+    let mut faults = [
+        lost_receiver(schema, &events),
+        lost_leases(dialect, schema, None),
+        lost_lanes(dialect, schema, version, &events),
+    ];
 
     // A damaged queue is repaired before its migration, which then gives the lanes their states.
     let has_states = version >= if dialect == Dialect::Postgres { 11 } else { 9 };
@@ -52,20 +57,33 @@ fn restate_lanes_sql(schema: &str) -> String {
 
 /// Selects the consumer and the problem of each fault that is present.
 pub fn any_sql(dialect: Dialect, schema: &str) -> String {
-    let select = |fault: Fault| format!("SELECT f.consumer, '{}' FROM ({}) f", fault.problem, fault.find_sql);
-
     // Only the fixes depend on the version.
-    all(dialect, schema, 1).map(select).join(" UNION ALL ")
+    select_sql(all(dialect, schema, 1))
+}
+
+/// Like [`any_sql`], but looks only at `events`, a subquery with the queue's columns `consumer`, `lane`, `id` and `state`.
+pub fn among_sql(dialect: Dialect, schema: &str, events: &str) -> String {
+    let faults = [
+        lost_receiver(schema, "examined"),
+        lost_leases(dialect, schema, Some("examined")),
+        lost_lanes(dialect, schema, 1, "examined"),
+    ];
+    format!("WITH examined AS (SELECT * FROM {events} e) {}", select_sql(faults))
+}
+
+fn select_sql(faults: [Fault; 3]) -> String {
+    let select = |fault: Fault| format!("SELECT f.consumer, '{}' FROM ({}) f", fault.problem, fault.find_sql);
+    faults.map(select).join(" UNION ALL ")
 }
 
 /// `queue_receiver` numbers the events. With a lower number, a new event would stand before the head of its lane.
-fn lost_receiver(schema: &str) -> Fault {
+fn lost_receiver(schema: &str, events: &str) -> Fault {
     let find_sql = format!(
         "SELECT c.consumer
          FROM {schema}.queue_consumer c
          LEFT JOIN {schema}.queue_receiver r ON r.consumer = c.consumer
          WHERE r.consumer IS NULL
-           OR r.last_id < (SELECT max(e.id) FROM {schema}.queue e WHERE e.consumer = c.consumer)"
+           OR r.last_id < (SELECT max(e.id) FROM {events} e WHERE e.consumer = c.consumer)"
     );
     let add_receivers = format!(
         "INSERT INTO {schema}.queue_receiver (consumer)
@@ -90,8 +108,8 @@ fn lost_receiver(schema: &str) -> Fault {
     }
 }
 
-/// A lane is leased, but no lease would ever release it.
-fn lost_leases(dialect: Dialect, schema: &str) -> Fault {
+/// A lane is leased, but no lease would ever release it. With `events`, only their lanes are examined.
+fn lost_leases(dialect: Dialect, schema: &str, events: Option<&str>) -> Fault {
     let (covers_lane, make_due) = match dialect {
         Dialect::Postgres => ("s.consumer = l.consumer AND l.lane = ANY (s.lanes)", "due_at = now()"),
         Dialect::MySql => ("s.id = l.lease", "due_at = utc_timestamp(6), lease = NULL, last = NULL"),
@@ -100,11 +118,21 @@ fn lost_leases(dialect: Dialect, schema: &str) -> Fault {
     let is_stuck =
         format!("l.due_at IS NULL AND NOT EXISTS (SELECT 1 FROM {schema}.queue_lease s WHERE {covers_lane})");
 
-    let find_sql = format!(
-        "SELECT DISTINCT l.consumer
-         FROM {schema}.queue_lane l
-         WHERE {is_stuck}"
-    );
+    let find_sql = match events {
+        None => format!(
+            "SELECT DISTINCT l.consumer
+             FROM {schema}.queue_lane l
+             WHERE {is_stuck}"
+        ),
+        Some(events) => format!(
+            "SELECT DISTINCT e.consumer
+             FROM (SELECT DISTINCT consumer, lane FROM {events}) e
+             WHERE (
+               SELECT {is_stuck}
+               FROM {schema}.queue_lane l{force_index}
+               WHERE l.consumer = e.consumer AND l.lane = e.lane)"
+        ),
+    };
     let mark_events = format!(
         "UPDATE {schema}.queue
          SET {MARK_DEAD}
@@ -129,13 +157,13 @@ fn lost_leases(dialect: Dialect, schema: &str) -> Fault {
 }
 
 /// An event has no lane, or stands before the head of its lane.
-fn lost_lanes(dialect: Dialect, schema: &str, version: i32) -> Fault {
+fn lost_lanes(dialect: Dialect, schema: &str, version: i32, events: &str) -> Fault {
     let force_index = dialect.force_index("PRIMARY");
     let heads = format!(
         "SELECT e.consumer, e.lane, e.id
          FROM (
            SELECT consumer, lane, min(id) AS id
-           FROM {schema}.queue
+           FROM {events}
            WHERE {IN_LANE}
            GROUP BY consumer, lane) e
          WHERE (

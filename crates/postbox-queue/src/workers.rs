@@ -80,7 +80,7 @@ impl Running {
 }
 
 impl Queue {
-    /// Leaves out `unhandled` and `aside`, which take a scan of the queue.
+    /// Leaves out `unhandled` and `aside`, which are counted with the events.
     pub(super) async fn work(&self, consumer: &str) -> Result<Work, SourceError> {
         let name = self.dialect.literal(consumer);
         let mut work = self.totals(&name).await?;

@@ -5,7 +5,7 @@ import { get, poll } from "./api.js";
 import { CONSUMER_MEASURES, timeline } from "./charts.js";
 import { badge, card, compactTable, empty, errorBox, h, heading, searchLink, table, update } from "./dom.js";
 import { ago, duration, eventType, number } from "./format.js";
-import { QUEUE_COLUMNS, QUEUE_STATES, countLink, problemRow } from "./overview.js";
+import { QUEUE_COLUMNS, problemRow, queueCounts } from "./overview.js";
 
 /** @param {Consumer} consumer */
 function workersCard({ workers }) {
@@ -41,7 +41,7 @@ function runningCard(running) {
  */
 function queueCard(session, consumer) {
   const name = consumer.consumer;
-  const states = QUEUE_STATES.map((state) => countLink(name, state, consumer[state]));
+  const states = queueCounts(consumer);
   const totals = [consumer.unhandled, consumer.ignored, consumer.failures].map((n) => (n === null ? "–" : number(n)));
   const columns = [...QUEUE_COLUMNS, "#No handler?", "#Ignored?", "#Failed attempts?"];
 

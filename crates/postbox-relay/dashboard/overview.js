@@ -10,7 +10,7 @@ import { tenantOf } from "./tenant.js";
 export const HEALTH = { ok: "Healthy", warning: "Needs attention", failing: "Failing" };
 const HELD_STATES = /** @type {const} */ (["retry", "waiting", "delayed", "replay"]);
 /** Dead events come first in every table, so that a phone shows them without scrolling. */
-export const QUEUE_STATES = /** @type {const} */ (["dead", "pending", "retry", "waiting", "early"]);
+const QUEUE_STATES = /** @type {const} */ (["dead", "pending", "retry", "waiting", "early"]);
 export const QUEUE_COLUMNS = ["#Dead", "#Pending", "#Retry?", "#Waiting?", "#Early?"];
 
 /** @param {Problem} problem */
@@ -60,8 +60,19 @@ function healthCard({ health, problems }) {
  * @param {string} state
  * @param {number} count
  */
-export function countLink(stream, state, count) {
+function countLink(stream, state, count) {
   return count ? searchLink({ stream, state }, number(count)) : "0";
+}
+
+/**
+ * A link for each state of the consumer's queue.
+ * @param {Consumer} consumer
+ */
+export function queueCounts(consumer) {
+  return QUEUE_STATES.map((state) => {
+    const link = countLink(consumer.consumer, state, consumer[state]);
+    return consumer.estimated.includes(state) ? h("span", "", "about ", link) : link;
+  });
 }
 
 /**
@@ -123,7 +134,7 @@ function consumersCard(session, consumers) {
     const alive = consumer.workers?.filter((worker) => worker.is_alive).length;
     return [
       h("div", "consumer", link, origin && h("span", "muted", origin), ...consumerBadges(consumer)),
-      ...QUEUE_STATES.map((state) => countLink(name, state, consumer[state])),
+      ...queueCounts(consumer),
       consumer.lacks_worker ? badge("failing", "none") : String(alive ?? "–"),
       duration(consumer.lag_s),
       ago(consumer.last_applied_s),

@@ -79,6 +79,7 @@ interface Consumer {
   early: number;
   dead: number;
   late: number;
+  estimated: string[];
   duplicates: number;
   last_applied_s: number | null;
   paused: Pause | null;

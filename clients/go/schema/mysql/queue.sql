@@ -2103,50 +2103,6 @@ BEGIN
   COMMIT;
 END;;
 
-CREATE PROCEDURE `postbox`.queue_heartbeat(
-  who     varbinary(255),
-  caller  binary(16),
-  label   text CHARACTER SET utf8mb4,
-  slots   int,
-  holding mediumtext CHARACTER SET utf8mb4
-)
-MODIFIES SQL DATA
-BEGIN
-  DECLARE is_stale boolean;
-  DECLARE timeout int;
-  DECLARE own_rate varbinary(16);
-  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
-
-  SELECT max(json_value(d.options, '$.timeout_ms') + 0), max(nullif(json_value(d.options, '$.rate'), 'null'))
-  INTO timeout, own_rate
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who AND d.declarer = caller;
-
-  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at, timeout_ms, rate)
-  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6), timeout, own_rate)
-  ON DUPLICATE KEY UPDATE concurrency = slots, held = holding, seen_at = utc_timestamp(6);
-
-  SELECT count(*) INTO is_stale
-  FROM `postbox`.queue_declaration d
-  WHERE d.consumer = who AND d.declarer = caller AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
-  FOR UPDATE SKIP LOCKED;
-
-  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
-  IF is_stale THEN
-    UPDATE `postbox`.queue_declaration
-    SET live_until_us = now_us
-    WHERE consumer = who AND declarer = caller;
-  END IF;
-
-  -- A worker stays for longer than its timeout, so that it is found if it has frozen.
-  DELETE FROM `postbox`.queue_worker
-  WHERE consumer = who
-    AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR - INTERVAL coalesce(timeout_ms, 0) DIV 1000 SECOND;
-
-  CALL `postbox`.queue_drop_kept(who);
-  CALL `postbox`.queue_wake(who);
-END;;
-
 
 DELIMITER ;
 
@@ -2249,7 +2205,7 @@ COMMIT;
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
 -- rebuilt. A run until empty waits for the stream. A worker claims its consumer, and ends the sessions of other users.
--- Each state of a lane or an event has a name.
+-- Each state of a lane or an event has a name. Commands find events by their state and arrival.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -2263,7 +2219,9 @@ ALTER TABLE `postbox`.queue_consumer
   ADD COLUMN split_into           mediumtext CHARACTER SET utf8mb4;
 
 ALTER TABLE `postbox`.queue_worker
-  ADD COLUMN delivered_at datetime(6);
+  ADD COLUMN delivered_at datetime(6),
+  ADD COLUMN skips_until  datetime(6),
+  ADD COLUMN skips_key    bigint;
 
 ALTER TABLE `postbox`.queue_type
   ADD COLUMN consumers mediumblob;
@@ -2278,7 +2236,8 @@ ALTER TABLE `postbox`.queue
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN aggregate_lane binary(16),
-  ADD COLUMN reason         varbinary(32);
+  ADD COLUMN reason         varbinary(32),
+  ADD KEY queue_arrival (consumer, state, received_at, id);
 
 ALTER TABLE `postbox`.queue_lane
   ADD COLUMN state           varbinary(9) NOT NULL DEFAULT 'scheduled',
@@ -3336,6 +3295,109 @@ BEGIN
   END IF;
 END;;
 
+CREATE PROCEDURE `postbox`.queue_skip_others(who varbinary(255), caller binary(16))
+MODIFIES SQL DATA
+BEGIN
+  DECLARE horizon datetime(6) DEFAULT utc_timestamp(6) - INTERVAL 5 SECOND;
+  DECLARE reached, first_due datetime(6);
+  DECLARE old_key, new_key bigint;
+  DECLARE types, refusals, type longtext CHARACTER SET utf8mb4;
+  DECLARE others longtext CHARACTER SET utf8mb4 DEFAULT '[]';  -- the versions that are left for other workers
+  DECLARE version int;
+  DECLARE is_passed, gets_type, has_handler, has_taker boolean;
+  DECLARE CONTINUE HANDLER FOR NOT FOUND SET first_due = NULL, is_passed = FALSE;
+
+  -- The key is null in the usual case, in which all workers have the same handlers.
+  SELECT IF(c.event_types IS NULL, NULL, w.event_types), w.refused, w.skips_until, w.skips_key, (
+    SELECT sum(crc32(concat_ws(' ', to_seconds(horizon) DIV 60, c.revision, hex(o.id), o.event_types, o.refused)))
+    FROM `postbox`.queue_worker o
+    WHERE o.consumer = who AND o.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND AND w.revision = c.revision
+      AND NOT (CAST(o.event_types AS BINARY) <=> w.event_types AND CAST(o.refused AS BINARY) <=> w.refused))
+  INTO types, refusals, reached, old_key, new_key
+  FROM `postbox`.queue_worker w
+  JOIN `postbox`.queue_consumer c ON c.consumer = w.consumer
+  WHERE w.consumer = who AND w.id = caller;
+
+  SET reached = IF(old_key = new_key, reached, '1000-01-01');
+
+  search: WHILE new_key IS NOT NULL DO
+    SELECT l.due_at, e.event_type, e.schema_version,
+      e.state IN ('new', 'suspect') AND (
+        length(e.event_type) > 0 AND NOT json_contains(types, json_quote(e.event_type))
+        OR json_contains(refusals, json_quote(concat(e.schema_version, ' ', e.event_type))))
+    INTO first_due, type, version, is_passed
+    FROM `postbox`.queue_lane l FORCE INDEX (queue_lane_due)
+    LEFT JOIN `postbox`.queue e FORCE INDEX (PRIMARY) ON e.consumer = l.consumer AND e.lane = l.lane AND e.id = l.head
+    WHERE l.consumer = who AND l.due_at BETWEEN reached AND horizon
+      AND json_contains(others, json_quote(concat(e.schema_version, ' ', e.event_type))) IS NOT TRUE
+    ORDER BY l.due_at
+    LIMIT 1;
+
+    SET reached = coalesce(first_due, horizon);
+    IF is_passed IS NOT TRUE THEN
+      LEAVE search;
+    END IF;
+
+    CALL `postbox`.queue_find_takers(who, type, version, gets_type, has_handler, has_taker);
+    IF NOT has_taker THEN
+      LEAVE search;
+    END IF;
+
+    SET others = json_array_append(others, '$', concat(version, ' ', type));
+  END WHILE;
+
+  IF coalesce(old_key, new_key) IS NOT NULL THEN
+    UPDATE `postbox`.queue_worker
+    SET skips_until = reached, skips_key = new_key
+    WHERE consumer = who AND id = caller;
+  END IF;
+END;;
+
+CREATE PROCEDURE `postbox`.queue_heartbeat(
+  who     varbinary(255),
+  caller  binary(16),
+  label   text CHARACTER SET utf8mb4,
+  slots   int,
+  holding mediumtext CHARACTER SET utf8mb4
+)
+MODIFIES SQL DATA
+BEGIN
+  DECLARE is_stale boolean;
+  DECLARE timeout int;
+  DECLARE own_rate varbinary(16);
+  DECLARE now_us bigint DEFAULT timestampdiff(MICROSECOND, '1970-01-01', utc_timestamp(6));
+
+  SELECT max(json_value(d.options, '$.timeout_ms') + 0), max(nullif(json_value(d.options, '$.rate'), 'null'))
+  INTO timeout, own_rate
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who AND d.declarer = caller;
+
+  INSERT INTO `postbox`.queue_worker (consumer, id, name, concurrency, held, started_at, seen_at, timeout_ms, rate)
+  VALUES (who, caller, left(label, 200), slots, holding, utc_timestamp(6), utc_timestamp(6), timeout, own_rate)
+  ON DUPLICATE KEY UPDATE concurrency = slots, held = holding, seen_at = utc_timestamp(6);
+
+  SELECT count(*) INTO is_stale
+  FROM `postbox`.queue_declaration d
+  WHERE d.consumer = who AND d.declarer = caller AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
+  FOR UPDATE SKIP LOCKED;
+
+  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
+  IF is_stale THEN
+    UPDATE `postbox`.queue_declaration
+    SET live_until_us = now_us
+    WHERE consumer = who AND declarer = caller;
+  END IF;
+
+  -- A worker stays for longer than its timeout, so that it is found if it has frozen.
+  DELETE FROM `postbox`.queue_worker
+  WHERE consumer = who
+    AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR - INTERVAL coalesce(timeout_ms, 0) DIV 1000 SECOND;
+
+  CALL `postbox`.queue_skip_others(who, caller);
+  CALL `postbox`.queue_drop_kept(who);
+  CALL `postbox`.queue_wake(who);
+END;;
+
 CREATE PROCEDURE `postbox`.queue_lease_due(
   name         varbinary(255),
   taker        binary(16),
@@ -3350,7 +3412,7 @@ BEGIN
   DECLARE lease_id, this binary(16);
   DECLARE taken, room, size int DEFAULT 0;
   DECLARE start, bytes bigint DEFAULT 0;
-  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
+  DECLARE due_from datetime(6);                -- the lanes before this are left for other workers
   DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
   DECLARE own_rate varbinary(16);
   DECLARE allowed, leased int DEFAULT 0;
@@ -3366,13 +3428,13 @@ BEGIN
     CALL `postbox`.queue_return(name, late, max);
   END IF;
 
-  SELECT w.refused, coalesce(w.rate, c.rate),
+  SELECT w.refused, coalesce(w.rate, c.rate), coalesce(w.skips_until, '1000-01-01'),
     EXISTS (
       SELECT 1
       FROM `postbox`.queue_lease s
       WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
     )
-  INTO refusals, own_rate, has_trial
+  INTO refusals, own_rate, due_from, has_trial
   FROM `postbox`.queue_consumer c
   LEFT JOIN `postbox`.queue_worker w ON w.consumer = c.consumer AND w.id = taker
   WHERE c.consumer = name;
@@ -4903,5 +4965,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, '29b67e859eff3ad8', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, 'ed3d76ebd094b3d6', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

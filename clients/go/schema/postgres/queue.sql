@@ -765,19 +765,19 @@ FROM (VALUES
   ('queue_covers', NULL), ('queue_dispatch', NULL), ('queue_enqueue', NULL),
   ('queue_expire', 'consumer'), ('queue_find_older', 'consumer'), ('queue_frozen', 'consumer'),
   ('queue_had_applied', NULL), ('queue_has_joined_late', NULL), ('queue_heartbeat', 'consumer'),
-  ('queue_inherit', NULL), ('queue_is_copy', ''), ('queue_lease_due', 'policy'),
-  ('queue_lease_heads', 'policy'), ('queue_mark_overtaken', 'consumer'), ('queue_may_replace', 'consumer'),
-  ('queue_may_rest', 'consumer'), ('queue_mistakes', 'consumer'), ('queue_note_failure', NULL),
-  ('queue_note_success', NULL), ('queue_note_unhandled', 'consumer'), ('queue_open_lanes', 'consumer'),
-  ('queue_outbox_faults', 'lacks_relay'), ('queue_park', NULL), ('queue_parked_at', NULL),
-  ('queue_pass_over', 'consumer'), ('queue_predict_death', 'lease'), ('queue_prepare_worker', 'policy'),
-  ('queue_probe', NULL), ('queue_promote', 'consumer'), ('queue_record', 'lease'),
-  ('queue_resolve', 'consumer'), ('queue_resting', 'consumer'), ('queue_resting', NULL),
-  ('queue_return_lane', 'consumer'), ('queue_returning', 'consumer'), ('queue_review_outages', NULL),
-  ('queue_seize', 'lease'), ('queue_serve', 'consumer'), ('queue_settle', 'consumer'),
-  ('queue_store', 'consumer'), ('queue_store', NULL), ('queue_sweep', 'consumer'),
-  ('queue_timeout_hint', 'lease'), ('queue_types_of', 'consumer'), ('queue_wake', 'consumer'),
-  ('queue_walk_lanes', 'policy'), ('queue_wants_all', 'consumer'), ('queue_warnings', 'consumer'),
+  ('queue_inherit', NULL), ('queue_inline_max', ''), ('queue_is_copy', ''),
+  ('queue_lease_due', 'policy'), ('queue_lease_heads', 'policy'), ('queue_mark_overtaken', 'consumer'),
+  ('queue_may_replace', 'consumer'), ('queue_may_rest', 'consumer'), ('queue_mistakes', 'consumer'),
+  ('queue_note_failure', NULL), ('queue_note_success', NULL), ('queue_note_unhandled', 'consumer'),
+  ('queue_open_lanes', 'consumer'), ('queue_outbox_faults', 'lacks_relay'), ('queue_park', NULL),
+  ('queue_parked_at', NULL), ('queue_pass_over', 'consumer'), ('queue_predict_death', 'lease'),
+  ('queue_prepare_worker', 'policy'), ('queue_probe', NULL), ('queue_promote', 'consumer'),
+  ('queue_record', 'lease'), ('queue_resolve', 'consumer'), ('queue_resting', 'consumer'),
+  ('queue_resting', NULL), ('queue_return_lane', 'consumer'), ('queue_returning', 'consumer'),
+  ('queue_review_outages', NULL), ('queue_seize', 'lease'), ('queue_serve', 'consumer'),
+  ('queue_settle', 'consumer'), ('queue_store', 'consumer'), ('queue_store', NULL),
+  ('queue_sweep', 'consumer'), ('queue_timeout_hint', 'lease'), ('queue_types_of', 'consumer'),
+  ('queue_wake', 'consumer'), ('queue_wants_all', 'consumer'), ('queue_warnings', 'consumer'),
   ('set_consumer', 'consumer'), ('subscribe', 'consumer'), ('take', 'consumer')) own (name, first_parameter)
 JOIN pg_catalog.pg_proc p ON p.proname = own.name
 JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace AND n.nspname = 'postbox'
@@ -2512,64 +2512,6 @@ BEGIN
   RETURN false;
 END $body$;
 
-CREATE OR REPLACE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
-RETURNS timestamptz
-LANGUAGE plpgsql
-AS $body$
-#variable_conflict use_variable
-DECLARE
-  due_from timestamptz;
-  now_us   bigint := extract(epoch FROM now()) * 1000000;
-  timeout  integer;
-  rate     text;
-BEGIN
-  SELECT l.due_at INTO due_from
-  FROM "postbox".queue_lane l
-  WHERE l.consumer = consumer AND l.due_at <= now()
-  ORDER BY l.due_at
-  LIMIT 1;
-
-  -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
-  due_from := least(due_from, now() - interval '250 ms');
-
-  -- A copy of the database gives out no events.
-  IF "postbox".queue_is_copy() THEN
-    due_from := 'infinity';
-  END IF;
-
-  SELECT d.options::jsonb -> 'timeout_ms', d.options::jsonb ->> 'rate' INTO timeout, rate
-  FROM "postbox".queue_declaration d
-  WHERE d.consumer = consumer AND d.declarer = worker;
-
-  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from, timeout_ms, rate)
-  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from, timeout, rate)
-  ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
-  SET concurrency = excluded.concurrency, held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
-
-  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
-  UPDATE "postbox".queue_declaration
-  SET live_until_us = now_us
-  WHERE ctid = (
-    SELECT d.ctid
-    FROM "postbox".queue_declaration d
-    WHERE d.consumer = consumer AND d.declarer = worker AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
-    FOR UPDATE SKIP LOCKED);
-
-  DELETE FROM "postbox".queue_worker
-  WHERE ctid = ANY (ARRAY(
-    SELECT w.ctid
-    FROM "postbox".queue_worker w
-    WHERE w.consumer = consumer AND w.seen_at < now() - interval '1 hour'
-      AND NOT EXISTS (SELECT FROM "postbox".queue_lease s WHERE s.consumer = consumer AND s.worker = w.id)
-    FOR UPDATE SKIP LOCKED));
-
-  PERFORM "postbox".queue_terminate(f.holder)
-  FROM "postbox".queue_frozen(consumer, '0') f;
-
-  PERFORM "postbox".queue_wake(consumer);
-  RETURN due_from;
-END $body$;
-
 CREATE OR REPLACE FUNCTION "postbox".queue_settle(consumer text)
 RETURNS void
 LANGUAGE plpgsql
@@ -2681,12 +2623,13 @@ IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version 
 IF ARRAY[
   'column queue_consumer.handler_paused_until', 'column queue_consumer.handler_pause_reason', 'column queue_consumer.is_ordered',
   'column queue_consumer.regroup_from', 'column queue_consumer.split_into', 'column queue_worker.delivered_at',
-  'column queue_type.consumers', 'column queue_future.published_at', 'column queue_lease.is_repeat',
-  'column queue_lease.time_limit_ms', 'column queue.published_at', 'column queue.is_backfill',
-  'column queue.is_repeat', 'column queue.aggregate_lane', 'column queue.reason',
-  'column queue_lane.state', 'column queue_lane.missing_type', 'column queue_lane.missing_version',
-  'column queue_counter.first_applied_at', 'column queue_counter.caught_up_us', 'column queue_unhandled.inherit_through',
-  'column queue_unhandled.inherited_lane', 'column queue_unhandled.inherited_id'
+  'column queue_worker.skips_until', 'column queue_worker.skips_key', 'column queue_type.consumers',
+  'column queue_future.published_at', 'column queue_lease.is_repeat', 'column queue_lease.time_limit_ms',
+  'column queue.published_at', 'column queue.is_backfill', 'column queue.is_repeat',
+  'column queue.aggregate_lane', 'column queue.reason', 'column queue_lane.state',
+  'column queue_lane.missing_type', 'column queue_lane.missing_version', 'column queue_counter.first_applied_at',
+  'column queue_counter.caught_up_us', 'column queue_unhandled.inherit_through', 'column queue_unhandled.inherited_lane',
+  'column queue_unhandled.inherited_id'
 ] <@ ARRAY(
 SELECT 'column ' || c.relname || '.' || a.attname
 FROM pg_class c
@@ -2703,7 +2646,8 @@ EXECUTE $step$
 -- compatible-from: 10
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
--- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name.
+-- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name. Workers read large
+-- payloads as rows. Commands find events by their id, and by their state and arrival.
 
 -- Each worker's call reads queue_consumer first, so it waits there before it has locked another table. A receiver or a query may
 -- lock in another order, and a deadlock with one only ends this attempt.
@@ -2730,7 +2674,9 @@ ALTER TABLE "postbox".queue_consumer
   ADD COLUMN split_into           text;
 
 ALTER TABLE "postbox".queue_worker
-  ADD COLUMN delivered_at timestamptz;
+  ADD COLUMN delivered_at timestamptz,
+  ADD COLUMN skips_until  timestamptz,
+  ADD COLUMN skips_key    bigint;
 
 ALTER TABLE "postbox".queue_type
   ADD COLUMN consumers text;
@@ -2750,6 +2696,18 @@ ALTER TABLE "postbox".queue
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT false,
   ADD COLUMN aggregate_lane uuid,
   ADD COLUMN reason         text;
+
+-- PostgreSQL's default compression takes several times as long to store a large payload. A server can be built without lz4.
+DO $body$
+BEGIN
+  ALTER TABLE "postbox".queue ALTER COLUMN payload SET COMPRESSION lz4;
+EXCEPTION WHEN feature_not_supported THEN
+  NULL;
+END $body$;
+
+CREATE INDEX queue_arrival ON "postbox".queue ((consumer || ' ' || state), received_at);
+
+CREATE INDEX queue_event_id ON "postbox".queue (event_id);
 
 ALTER TABLE "postbox".queue_lane
   ADD COLUMN state           text COLLATE "C" NOT NULL DEFAULT 'scheduled',
@@ -2844,6 +2802,50 @@ DROP PROCEDURE IF EXISTS "postbox".dispatch(text, text, text, integer, text, int
 DROP FUNCTION IF EXISTS "postbox".queue_store;
 DROP FUNCTION IF EXISTS "postbox".queue_resting;
 
+CREATE FUNCTION "postbox".queue_inline_max()
+RETURNS integer
+LANGUAGE sql STABLE
+AS $body$
+  SELECT nullif(current_setting('postbox.inline_max', true), '')::integer
+$body$;
+
+CREATE FUNCTION "postbox".queue_payload_key(lane uuid, id bigint, event_id uuid)
+RETURNS text
+LANGUAGE sql IMMUTABLE
+AS $body$
+  SELECT $1::text || ' ' || $2::text || ' ' || $3::text
+$body$;
+
+CREATE FUNCTION "postbox".read_payloads(consumer text, keys text)
+RETURNS TABLE (payload bytea)
+LANGUAGE plpgsql STABLE
+SET enable_seqscan = off
+SET enable_bitmapscan = off
+SET enable_sort = off
+SET jit = off
+SET plan_cache_mode = force_generic_plan
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  key text;
+BEGIN
+  FOR key IN SELECT json_array_elements_text(keys::json) LOOP
+    RETURN QUERY
+    SELECT e.payload
+    FROM "postbox".queue e
+    WHERE e.consumer = consumer
+      AND e.lane = split_part(key, ' ', 1)::uuid
+      AND e.id BETWEEN split_part(key, ' ', 2)::bigint AND split_part(key, ' ', 2)::bigint
+      AND e.event_id::text = split_part(key, ' ', 3)
+    ORDER BY e.id;
+
+    IF NOT FOUND THEN
+      RAISE EXCEPTION 'the lease of event % has ended before its payload was read', split_part(key, ' ', 3)
+        USING ERRCODE = 'PB009';
+    END IF;
+  END LOOP;
+END $body$;
+
 CREATE FUNCTION "postbox".queue_walk_lanes(
   policy      "postbox".queue_consumer,
   worker      uuid,                              -- null for take()
@@ -2853,9 +2855,10 @@ CREATE FUNCTION "postbox".queue_walk_lanes(
   batch       integer,
   due_from    timestamptz,
   types       jsonb,                             -- see queue_types_of()
-  late        text[]                             -- see queue_returning()
+  late        text[],                            -- see queue_returning()
+  inline_max  integer                            -- see payloads.sql
 )
-RETURNS TABLE (lease uuid, event "postbox".queue)
+RETURNS TABLE (lease uuid, event "postbox".queue, payload_key text)
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
@@ -2980,6 +2983,13 @@ BEGIN
           lasts[runs] := event.id;
           repeats := event.is_repeat;
           bytes := bytes + coalesce(octet_length(event.payload), 0);
+
+          -- Returning the row would decompress and copy its payload.
+          payload_key := NULL;
+          IF octet_length(event.payload) > inline_max THEN
+            payload_key := "postbox".queue_payload_key(event.lane, event.id, event.event_id);
+            event.payload := NULL;
+          END IF;
 
           RETURN NEXT;
 
@@ -4373,7 +4383,7 @@ BEGIN
     SELECT w.lease, (w.event).event_id, (w.event).event_type, (w.event).aggregate_type, (w.event).aggregate_id,
       (w.event).aggregate_seq, (w.event).schema_version, (w.event).content_type, (w.event).headers, (w.event).payload,
       (w.event).topic, (w.event).attempts, (w.event).received_at
-    FROM "postbox".queue_walk_lanes(policy, NULL, 1, '{}', 1, room, '-infinity', types, late) w;
+    FROM "postbox".queue_walk_lanes(policy, NULL, 1, '{}', 1, room, '-infinity', types, late, NULL) w;
     GET DIAGNOSTICS taken = ROW_COUNT;
   END IF;
 
@@ -4427,12 +4437,13 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  addresses tid[];
-  lanes     uuid[];
-  heads     bigint[];
-  leases    uuid[];
-  ordinary  bigint;
-  repeats   integer[];                           -- the places of the lanes that begin with a repeat
+  addresses  tid[];
+  lanes      uuid[];
+  heads      bigint[];
+  leases     uuid[];
+  ordinary   bigint;
+  inline_max integer := "postbox".queue_inline_max();
+  repeats    integer[];                          -- the places of the lanes that begin with a repeat
 BEGIN
   SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
   INTO addresses, lanes, heads, leases
@@ -4456,8 +4467,12 @@ BEGIN
   FROM generate_series(1, cardinality(lanes)) n
   CROSS JOIN LATERAL (
     SELECT e.is_repeat,
-      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
-        AS object,
+      concat(left(row_to_json(fields)::text, -1), CASE
+        WHEN e.payload IS NULL THEN ',"payload":null}'
+        WHEN octet_length(e.payload) > inline_max THEN
+          ',"payload_key":"' || "postbox".queue_payload_key(e.lane, e.id, e.event_id) || '"}'
+        ELSE ',"payload":"' || encode(e.payload, 'hex') || '"}'
+      END) AS object,
       (SELECT true
        FROM "postbox".queue later
        WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
@@ -4562,14 +4577,134 @@ BEGIN
       'schema_version', (w.event).schema_version,
       'content_type', (w.event).content_type,
       'headers', (w.event).headers::text,
-      'payload', encode((w.event).payload, 'hex'),
+      CASE WHEN w.payload_key IS NULL THEN 'payload' ELSE 'payload_key' END,
+      coalesce(w.payload_key, encode((w.event).payload, 'hex')),
       'topic', (w.event).topic,
       'attempts', (w.event).attempts,
       'received_at', (w.event).received_at,
       'published_at', coalesce((w.event).published_at, (w.event).received_at),
       'is_backfill', (w.event).is_backfill,
       'is_repeat', (w.event).is_repeat)::text
-    FROM "postbox".queue_walk_lanes(policy, worker, concurrency, held, max, batch, due_from, types, prepared.late) w);
+    FROM "postbox".queue_walk_lanes(
+      policy, worker, concurrency, held, max, batch, due_from, types, prepared.late, "postbox".queue_inline_max()) w);
+END $body$;
+
+CREATE FUNCTION "postbox".queue_skip_others(consumer text, worker uuid)
+RETURNS timestamptz
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  horizon constant timestamptz := now() - interval '5 s';
+  own     record;
+  until   timestamptz;
+  first   record;
+  others  text[] := '{}';                        -- the versions that are left for other workers
+BEGIN
+  SELECT w.ctid, w.refused, w.skips_until, w.skips_key,
+    CASE WHEN c.event_types IS NOT NULL THEN w.event_types::jsonb END AS types,
+    (SELECT sum(hashtext(concat(date_trunc('minute', now()), c.revision, o.id, o.event_types, o.refused)))
+     FROM "postbox".queue_worker o
+     WHERE o.consumer = consumer AND o.seen_at > now() - interval '15 s'
+       AND (o.event_types, o.refused) IS DISTINCT FROM (w.event_types, w.refused)) AS key
+  INTO own
+  FROM "postbox".queue_worker w
+  JOIN "postbox".queue_consumer c ON c.consumer = consumer AND c.revision = w.revision
+  WHERE w.consumer = consumer AND w.id = worker;
+
+  -- Usually, all workers have the same handlers.
+  IF own.key IS NULL THEN
+    RETURN '-infinity';
+  END IF;
+
+  until := CASE WHEN own.skips_key = own.key THEN own.skips_until ELSE '-infinity' END;
+
+  LOOP
+    SELECT l.due_at, e.event_type, e.schema_version, e.version,
+      NOT own.types @> to_jsonb(e.event_type) AND e.event_type <> '' OR own.refused @> to_jsonb(e.version) AS is_passed
+    INTO first
+    FROM "postbox".queue_lane l
+    LEFT JOIN LATERAL (
+      SELECT e.event_type, e.schema_version, e.schema_version || ' ' || e.event_type AS version
+      FROM "postbox".queue e
+      WHERE e.consumer = l.consumer AND e.lane = l.lane AND e.id >= l.head AND e.state IN ('new', 'suspect', 'dead')
+      ORDER BY e.id
+      LIMIT 1) e ON true
+    WHERE l.consumer = consumer AND l.due_at BETWEEN until AND horizon
+      AND (e.version = ANY (others)) IS NOT TRUE
+    ORDER BY l.due_at
+    LIMIT 1;
+
+    until := coalesce(first.due_at, horizon);
+    EXIT WHEN first.is_passed IS NOT TRUE;
+    EXIT WHEN NOT ("postbox".queue_find_takers(consumer, first.event_type, first.schema_version)).has_taker;
+
+    others := others || first.version;
+  END LOOP;
+
+  UPDATE "postbox".queue_worker w
+  SET skips_until = until, skips_key = own.key
+  WHERE w.ctid = own.ctid;
+
+  RETURN until;
+END $body$;
+
+CREATE OR REPLACE FUNCTION "postbox".queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
+RETURNS timestamptz
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+DECLARE
+  due_from timestamptz := "postbox".queue_skip_others(consumer, worker);
+  now_us   bigint := extract(epoch FROM now()) * 1000000;
+  timeout  integer;
+  rate     text;
+BEGIN
+  SELECT l.due_at INTO due_from
+  FROM "postbox".queue_lane l
+  WHERE l.consumer = consumer AND l.due_at BETWEEN due_from AND now()
+  ORDER BY l.due_at
+  LIMIT 1;
+
+  -- The margin covers a receiver that has not committed yet. The next heartbeat finds the lanes of a slower one.
+  due_from := least(due_from, now() - interval '250 ms');
+
+  -- A copy of the database gives out no events.
+  IF "postbox".queue_is_copy() THEN
+    due_from := 'infinity';
+  END IF;
+
+  SELECT d.options::jsonb -> 'timeout_ms', d.options::jsonb ->> 'rate' INTO timeout, rate
+  FROM "postbox".queue_declaration d
+  WHERE d.consumer = consumer AND d.declarer = worker;
+
+  INSERT INTO "postbox".queue_worker (consumer, id, name, concurrency, held, seen_at, due_from, timeout_ms, rate)
+  VALUES (consumer, worker, left(name, 200), concurrency, held, now(), due_from, timeout, rate)
+  ON CONFLICT ON CONSTRAINT queue_worker_pkey DO UPDATE
+  SET concurrency = excluded.concurrency, held = excluded.held, seen_at = excluded.seen_at, due_from = excluded.due_from;
+
+  -- From here on, only its heartbeats make the worker count as running. The declaration keeps the time at which it last ran.
+  UPDATE "postbox".queue_declaration
+  SET live_until_us = now_us
+  WHERE ctid = (
+    SELECT d.ctid
+    FROM "postbox".queue_declaration d
+    WHERE d.consumer = consumer AND d.declarer = worker AND d.live_until_us NOT BETWEEN now_us - 10000000 AND now_us
+    FOR UPDATE SKIP LOCKED);
+
+  DELETE FROM "postbox".queue_worker
+  WHERE ctid = ANY (ARRAY(
+    SELECT w.ctid
+    FROM "postbox".queue_worker w
+    WHERE w.consumer = consumer AND w.seen_at < now() - interval '1 hour'
+      AND NOT EXISTS (SELECT FROM "postbox".queue_lease s WHERE s.consumer = consumer AND s.worker = w.id)
+    FOR UPDATE SKIP LOCKED));
+
+  PERFORM "postbox".queue_terminate(f.holder)
+  FROM "postbox".queue_frozen(consumer, '0') f;
+
+  PERFORM "postbox".queue_wake(consumer);
+  RETURN due_from;
 END $body$;
 
 CREATE OR REPLACE FUNCTION "postbox".queue_serve(
@@ -4922,6 +5057,7 @@ DECLARE
   paused   text;
   awaited  record;
   obstacle text;
+  setting  text;
 
   -- A worker that ends when the queue is empty would never have run for five minutes.
   skips_downtime boolean := NOT given @> '{"until_empty": true}';
@@ -4948,6 +5084,7 @@ BEGIN
       SET LOCAL synchronous_commit = off;
     END IF;
 
+    setting := set_config('postbox.inline_max', coalesce(given ->> 'inline_max', ''), true);
     served := "postbox".queue_serve(consumer, worker::uuid, name, concurrency, held, max, batch, true, skips_downtime);
     events := served.events;
     EXIT WHEN events IS NOT NULL;
@@ -6086,14 +6223,14 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('INSERT', 'DELETE') AND p.proacl IS NOT NULL AND NOT p.prosecdef
       AND (p.proname LIKE 'queue\_%' OR p.proname IN (
         'dispatch_leases', 'begin_lease', 'finish_lease', 'end_lease', 'fail_lease', 'check_lease', 'leave_queue', 'is_drained',
-        'join_queue', 'declare_worker', 'declare_consumer', 'subscribe', 'set_consumer', 'pause_consumer'))
+        'join_queue', 'declare_worker', 'declare_consumer', 'subscribe', 'set_consumer', 'pause_consumer', 'read_payloads'))
   LOOP
     EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '2a96be519a1a6080', 10);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, 'da5aed615f7eb2ab', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

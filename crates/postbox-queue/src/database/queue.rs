@@ -60,38 +60,6 @@ impl Queue {
         Queue { consumers: all.into_iter().collect(), ..self.clone() }
     }
 
-    /// The view `queue_event`, for a `FROM` clause.
-    ///
-    /// MySQL's view lacks `reason` and the state `ignored`, because only a user with the privilege `DROP` can replace a
-    /// view there.
-    pub(crate) fn events_sql(&self) -> String {
-        let schema = &self.schema;
-        if self.dialect == Dialect::Postgres {
-            return format!("{schema}.queue_event");
-        }
-
-        format!(
-            "(SELECT e.consumer, e.lane, e.id, e.event_id, e.event_type, e.aggregate_type, e.aggregate_id, e.aggregate_seq,
-                e.schema_version, e.content_type, e.headers, e.payload, e.topic, e.received_at, e.attempts, e.retry_at, e.error,
-                e.reason, s.ended_at AS applied_at,
-                CASE
-                  WHEN e.state IN ('dead', 'skipped') THEN 'dead'
-                  WHEN e.state = 'early' THEN 'early'
-                  WHEN e.state = 'discarded' THEN 'discarded'
-                  WHEN e.state = 'reread' THEN 'pending'
-                  WHEN e.state = 'aside' THEN IF(e.reason = 'no_handler', 'retry', 'ignored')
-                  WHEN s.id IS NOT NULL THEN 'applied'
-                  WHEN e.retry_at IS NOT NULL THEN 'retry'
-                  WHEN l.due_at > utc_timestamp(6) THEN 'waiting'
-                  ELSE 'pending'
-                END COLLATE utf8mb4_bin AS state
-              FROM {schema}.queue e
-              LEFT JOIN {schema}.queue_lane l ON l.consumer = e.consumer AND l.lane = e.lane
-              LEFT JOIN {schema}.queue_lease s ON s.id = l.lease AND s.state = 'done' AND e.id BETWEEN l.head AND l.last
-            ) queue_event"
-        )
-    }
-
     pub(crate) async fn connect(&self) -> Result<Connection, SourceError> {
         let connection = Connection::open(&self.server, Purpose::Admin, Some("UTC")).await?;
         self.verify(&connection).await?;

@@ -2,6 +2,7 @@
 //! time of writing is its time of arrival, and its time of publishing is when a worker applied it.
 
 use super::resolve::state_sql;
+use crate::database::events::{DETAILS, Group, Rows};
 use crate::database::queue::Queue;
 use async_trait::async_trait;
 use postbox_db::internal::admin::acts::{Act, Counts, Done, Listed, Payload, Record, Selection, Shown};
@@ -33,17 +34,38 @@ fn shown_payload(bytes: Vec<u8>) -> Payload {
 }
 
 impl Queue {
-    /// The matching rows, in any state, as `TABLE WHERE ..`. The table is the view `queue_event`, which shows the queue
-    /// with the states that operators see.
-    pub(super) async fn selected(&self, selection: &Selection, filter: &Filter) -> Result<String, SourceError> {
+    /// The selection's events in the states that the operation changes, and perhaps others, as `TABLE WHERE ..`.
+    pub(super) async fn selected(&self, act: &Act, filter: &Filter) -> Result<String, SourceError> {
+        let groups = self.groups_of(&act.selection, &act.states());
+        self.selected_in(&groups, &act.selection, filter).await
+    }
+
+    /// A selection with event ids does not need the groups.
+    async fn selected_in(
+        &self,
+        groups: &[Group<'_>],
+        selection: &Selection,
+        filter: &Filter,
+    ) -> Result<String, SourceError> {
+        let rows =
+            if selection.events.is_empty() { self.rows_in(groups) } else { self.rows_with_ids(&selection.events) };
+        Ok(format!("{} WHERE {}", self.events_sql(&rows, DETAILS), self.matches_sql(selection, filter).await?))
+    }
+
+    /// The groups of the selection's consumers that can have an event in one of these states.
+    fn groups_of<'a>(&'a self, selection: &'a Selection, states: &[String]) -> Vec<Group<'a>> {
+        Group::all(selection.stream.as_ref().map_or(&self.consumers, std::slice::from_ref), states)
+    }
+
+    /// The selection's condition on [`Queue::events_sql`], apart from its states and its event ids.
+    async fn matches_sql(&self, selection: &Selection, filter: &Filter) -> Result<String, SourceError> {
         let dialect = self.dialect;
         let names = ["event_type", "aggregate_type", "aggregate_id"].map(|column| dialect.exact(column));
         let mut conditions = name_filter(dialect, selection, names);
-        conditions.push(self.consumers_sql(selection.stream.as_deref()));
-        if !selection.events.is_empty() {
-            let ids = Vec::from_iter(selection.events.iter().map(|id| self.uuid_sql(*id)));
-            conditions.push(format!("event_id IN ({})", ids.join(", ")));
-        }
+
+        // With the plain column, PostgreSQL could read the consumer's events through the primary key.
+        let consumers = dialect.literals(selection.stream.as_ref().map_or(&*self.consumers, std::slice::from_ref));
+        conditions.push(format!("concat(consumer) IN {consumers}"));
 
         for (moment, operator) in [(selection.since, ">="), (selection.until, "<")] {
             let Some(moment) = moment else { continue };
@@ -56,7 +78,7 @@ impl Queue {
         conditions.extend(header_filter(dialect, &dialect.text("headers", ColumnKind::Json), filter));
         conditions.extend(error_filter(dialect, "error", filter));
 
-        Ok(format!("{} WHERE {}", self.events_sql(), conditions.join(" AND ")))
+        Ok(conditions.join(" AND "))
     }
 }
 
@@ -94,25 +116,40 @@ impl Admin for Queue {
         filter: &Filter,
         limit: usize,
     ) -> Result<Vec<Listed>, SourceError> {
-        let rows = self.selected(selection, filter).await?;
+        let groups = self.groups_of(selection, &selection.states);
+        if groups.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let limit = limit.min(i64::MAX as usize);
+        let matches = self.matches_sql(selection, filter).await?;
         let states = match &selection.states[..] {
             [] => "<> 'applied'".into(),
             states => format!("IN {}", self.dialect.literals(states)),
         };
+        let newest_of = |rows: Rows| {
+            format!(
+                "SELECT consumer, id, event_id, event_type, aggregate_type, aggregate_id, state, attempts, received_at, error
+                 FROM {events}
+                 WHERE {matches} AND state {states}
+                 ORDER BY received_at DESC, id DESC
+                 LIMIT {limit}",
+                events = self.events_sql(&Rows { order: "ORDER BY e.received_at DESC, e.id DESC", ..rows }, DETAILS),
+            )
+        };
 
-        // Only the rows within the limit are formatted.
+        let newest = match &selection.events[..] {
+            [] => self.for_each_group(&groups, newest_of),
+            ids => format!("({})", newest_of(self.rows_with_ids(ids))),
+        };
         let list_events = format!(
             "SELECT consumer, {event_id} AS event_id, event_type, aggregate_type, aggregate_id, state, attempts, error,
                {received_at} AS received_us
-             FROM (
-               SELECT consumer, id, event_id, event_type, aggregate_type, aggregate_id, state, attempts, received_at, error
-               FROM {rows} AND state {states}
-               ORDER BY received_at DESC, id DESC
-               LIMIT {limit}) newest
-             ORDER BY received_at DESC, id DESC",
+             FROM {newest} newest
+             ORDER BY received_at DESC, id DESC
+             LIMIT {limit}",
             event_id = self.uuid_text_sql("event_id"),
             received_at = self.dialect.micros("received_at"),
-            limit = limit.min(i64::MAX as usize),
         );
         let listed = |row: &Row| {
             Ok(Listed {
@@ -127,24 +164,23 @@ impl Admin for Queue {
                 error: row.optional_string("error"),
             })
         };
-        self.query("list the events", list_events).await?.iter().map(listed).collect()
+        self.query_by_index("list the events", list_events).await?.iter().map(listed).collect()
     }
 
     async fn show(&self, event_id: &str) -> Result<Option<Shown>, SourceError> {
-        let id = self.uuid_sql(parse_id(event_id)?);
+        let Rows { table, condition, .. } = self.rows_with_ids(&[parse_id(event_id)?]);
         let read_event = format!(
             "SELECT event_type, aggregate_type, aggregate_id, aggregate_seq, schema_version, content_type, headers, topic,
                {received_at} AS received_us, {payload} AS payload
-             FROM {schema}.queue
-             WHERE {ours} AND event_id = {id}
+             FROM {table}
+             WHERE {condition} AND {ours}
              LIMIT 1",
             received_at = self.dialect.micros("received_at"),
             payload = self.payload_sql(),
-            schema = self.schema,
             ours = self.consumers_sql(None),
         );
 
-        let rows = self.query("read the event", read_event).await?;
+        let rows = self.query_by_index("read the event", read_event).await?;
         let Some(row) = rows.first() else { return Ok(None) };
 
         Ok(Some(Shown {
@@ -190,16 +226,25 @@ impl Admin for Queue {
 
     async fn count_where(&self, act: &Act, filter: &Filter, _: Progress<'_>) -> Result<Counts, SourceError> {
         super::resolve::require_supported(act)?;
-        let selected = self.selected(&act.selection, filter).await?;
 
+        // The preview also counts the events that the operation leaves alone, but not those of a backlog.
+        let changed = self.groups_of(&act.selection, &act.states());
+        let mut groups = self.groups_of(&act.selection, &[]);
+        if act.selection.events.is_empty() {
+            let others = Vec::from_iter(groups.iter().copied().filter(|group| !changed.contains(group)));
+            let large = self.large_groups(&others).await?;
+            groups.retain(|group| !large.contains(group));
+        }
+
+        let selected = self.selected_in(&groups, &act.selection, filter).await?;
         let count_states = format!("SELECT {}, count(*) FROM {selected} GROUP BY 1", state_sql(act, filter));
-        let rows = self.query("count the events", count_states).await?;
+        let rows = self.query_by_index("count the events", count_states).await?;
         rows.iter().map(|row| Ok((row.text(0), row.int(1)?.unsigned_abs()))).collect()
     }
 
     async fn count_overtaken(&self, act: &Act, filter: &Filter) -> Result<Option<u64>, SourceError> {
         let schema = &self.schema;
-        let selected = self.selected(&act.selection, filter).await?;
+        let selected = self.selected(act, filter).await?;
         let state = state_sql(act, filter);
         let states = self.dialect.literals(act.states());
 
@@ -207,12 +252,12 @@ impl Admin for Queue {
         // every event that has left its lane counts.
         let count_overtaken = format!(
             "SELECT count(*)
-             FROM (SELECT consumer, lane, id FROM {selected} AND {state} IN {states}) retried
-             JOIN {schema}.queue e USING (consumer, lane, id)
-             WHERE e.state IN ('skipped', 'discarded', 'aside')
-               AND (SELECT c.is_ordered FROM {schema}.queue_consumer c WHERE c.consumer = e.consumer)"
+             FROM {selected}
+               AND {state} IN {states}
+               AND stored_state IN ('skipped', 'discarded', 'aside')
+               AND (SELECT c.is_ordered FROM {schema}.queue_consumer c WHERE c.consumer = queue_event.consumer)"
         );
-        let rows = self.query("count the overtaken events", count_overtaken).await?;
+        let rows = self.query_by_index("count the overtaken events", count_overtaken).await?;
         Ok(Some(rows[0].int(0)?.unsigned_abs()))
     }
 

@@ -26,7 +26,7 @@ use postbox_db::internal::admin::Progress;
 use postbox_db::internal::admin::acts::Selection;
 use postbox_db::internal::admin::history::PastEvent;
 use postbox_engine::failpoint::{self, Failpoint};
-use std::collections::{BTreeSet, HashMap, HashSet};
+use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 use tokio::sync::OnceCell;
@@ -97,6 +97,8 @@ struct Placing {
     writer: Writer,
     reserved: Range<i64>,
     next_id: i64,
+    /// Whether each lane of the previous page has an event from a backfill. Each page would otherwise read a long lane again.
+    has_past: HashMap<Uuid, bool>,
 }
 
 /// An event that the consumer wants.
@@ -205,7 +207,7 @@ impl RosterEditor {
 
         let policy = Policy { guard: Some(self.link.queue.is_stopped_sql(name)), ..target.policy.clone() };
         let writer = Writer::open(&self.link, name, &policy).await?;
-        let placing = Placing { writer, next_id: reserved.start, reserved };
+        let placing = Placing { writer, next_id: reserved.start, reserved, has_past: HashMap::new() };
         let plan = Box::pin(self.pass(request, outbox, target, Some(placing), progress)).await?;
 
         // Workers may have applied newer events between the preview and the pause.
@@ -283,9 +285,8 @@ impl Pass<'_> {
     async fn take(&mut self, page: Vec<PastEvent>, placing: Option<&mut Placing>) -> Result<(), RequestError> {
         let wanted = self.wanted(&page)?;
         let events = Vec::from_iter(wanted.iter().map(|wanted| &wanted.event));
-        let reserved = placing.as_ref().map_or(0..0, |placing| placing.reserved.clone());
         let rebuilds = self.request.rebuilds;
-        let found = self.editor.link.whereabouts(&self.target.name, &events, &reserved, rebuilds).await?;
+        let found = self.editor.link.whereabouts(&self.target.name, &events, rebuilds).await?;
 
         let mut steps = Vec::new();
         for wanted in wanted {
@@ -416,11 +417,15 @@ impl Pass<'_> {
         let link = &self.editor.link;
         let name = &self.target.name;
 
-        let unmarked = steps.iter().filter_map(|step| match step {
-            Step::Keep { place, .. } if !place.is_past => Some(place.lane),
+        // Each lane with its aggregate's hash.
+        let unmarked = HashMap::<Uuid, u64>::from_iter(steps.iter().filter_map(|step| match step {
+            Step::Keep { place, key, .. } if !place.is_past => Some((place.lane, *key)),
             _ => None,
-        });
-        let lanes_with_past = link.lanes_with_past(name, &BTreeSet::from_iter(unmarked)).await?;
+        }));
+        let unread = Vec::from_iter(unmarked.keys().copied().filter(|lane| !placing.has_past.contains_key(lane)));
+
+        let mut lanes_with_past = link.lanes_with_past(name, &unread).await?;
+        lanes_with_past.extend(placing.has_past.drain().filter_map(|(lane, has_past)| has_past.then_some(lane)));
 
         let mut added = Vec::new();
         let mut moves = Vec::new();
@@ -446,6 +451,14 @@ impl Pass<'_> {
             }
         }
 
+        // A lane that this page may have given its first such event is read again.
+        for (lane, key) in unmarked {
+            let has_past = lanes_with_past.contains(&lane);
+            if has_past || !changed.contains(&key) {
+                placing.has_past.insert(lane, has_past);
+            }
+        }
+
         if !added.is_empty() && !Box::pin(placing.writer.store(None, None, &added)).await? {
             let problem = format!("consumer {name} was resumed or changed during its backfill, which is incomplete");
             return Err(RequestError::refused(problem, "repeat the command"));
@@ -453,18 +466,14 @@ impl Pass<'_> {
         failpoint::pass(Failpoint::Acting)?;
 
         if !self.target.settings.is_fed_by_streams() {
-            moves.extend(self.find_displaced(&added, &placing.reserved).await?);
+            moves.extend(self.find_displaced(&added).await?);
         }
         Ok(link.renumber(name, &moves, self.request.rebuilds).await?)
     }
 
     /// A receiver may have stored some of these events just before the backfill, which has then dropped them as duplicates.
-    async fn find_displaced(
-        &self,
-        added: &[QueueEvent],
-        reserved: &Range<i64>,
-    ) -> Result<Vec<(Place, i64)>, RequestError> {
-        let found = self.editor.link.whereabouts(&self.target.name, &Vec::from_iter(added), reserved, false).await?;
+    async fn find_displaced(&self, added: &[QueueEvent]) -> Result<Vec<(Place, i64)>, RequestError> {
+        let found = self.editor.link.whereabouts(&self.target.name, &Vec::from_iter(added), false).await?;
 
         let displaced = |event: &QueueEvent| match found.get(&event.event_id)? {
             Whereabouts::Queued(place)

@@ -1,7 +1,9 @@
 //! The checks of the queue's database, for `postbox check`. A `Writer`
 //! also refuses to open on an unsuitable database.
 
+use super::counts::EXACT_MAX;
 use super::status::LONG;
+use crate::database::events::Group;
 use crate::database::link::Link;
 use crate::database::queue::{MIGRATE_HINT, Queue};
 use crate::receive::advice::{self, Advice};
@@ -45,16 +47,28 @@ impl Queue {
         Ok(findings)
     }
 
-    /// Finds the events that no worker would ever get, because the queue's tables disagree.
+    /// Finds the events that no worker would ever get, because the queue's tables disagree. Those stay while the others leave,
+    /// so in a long queue it looks at the oldest.
     async fn faults(&self) -> Result<Vec<Finding>, SourceError> {
-        // The planner would scan the lanes for each event, as long as it takes them for few.
-        let by_key = if self.dialect == Dialect::Postgres { "SET LOCAL enable_seqscan = off; " } else { "" };
-        let find_faults = queue_faults::any_sql(self.dialect, &self.schema);
-        let rows = self.query("check the queue's lanes", format!("{by_key}{find_faults}")).await?;
+        let groups = Group::all(&self.consumers, &[]);
+        if groups.is_empty() {
+            return Ok(Vec::new());
+        }
+
+        let oldest = self.oldest_sql(&groups, "e.consumer, e.lane, e.id, e.state", EXACT_MAX);
+        let find_faults = queue_faults::among_sql(self.dialect, &self.schema, &oldest);
+        let rows = self.query_by_index("check the queue's lanes", find_faults).await?;
 
         let own = rows.iter().filter(|row| self.consumers.contains(&row.text(0)));
         let problems = own.map(|row| format!("consumer {} {}", row.text(0), row.text(1)));
-        Ok(problems.map(|what| Finding::failed(what).with_remedy("run `postbox repair`".into())).collect())
+        let mut findings =
+            Vec::from_iter(problems.map(|what| Finding::failed(what).with_remedy("run `postbox repair`".into())));
+
+        if findings.is_empty() && !self.large_groups(&groups).await?.is_empty() {
+            let what = "the lanes of the oldest 10,000 events in each state are intact; `postbox repair` examines all";
+            findings.push(Finding::passed(what.into()));
+        }
+        Ok(findings)
     }
 
     /// Warns of the configured consumers that the database does not list. One migration registers all of them.

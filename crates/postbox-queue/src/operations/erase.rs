@@ -1,5 +1,6 @@
 //! Erases one aggregate from the queue, for every consumer that has it, whether or not that is configured here.
 
+use crate::database::events::{DETAILS, Rows};
 use crate::database::log::Operation;
 use crate::database::queue::{IS_KEPT, Queue};
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
@@ -74,7 +75,8 @@ impl Queue {
 
     /// The aggregate's events in the queue, and among `dead_letters`, which has the form `TABLE WHERE ..`.
     async fn find_events(&self, condition: &str, dead_letters: Option<&str>) -> Result<Vec<FoundEvent>, SourceError> {
-        let mut find_events = format!("SELECT consumer, state FROM {} WHERE {condition}", self.events_sql());
+        let events = self.events_sql(&Rows::of(&format!("{}.queue", self.schema)), DETAILS);
+        let mut find_events = format!("SELECT consumer, state FROM {events} WHERE {condition}");
         if let Some(rows) = dead_letters {
             find_events += &format!(" UNION ALL SELECT consumer, 'dead' FROM {rows}");
         }

@@ -1,6 +1,6 @@
 //! What an operator does with consumers and their events.
 //!
-//! - `status`, `trace`, `monitoring` and `checks` only read. `problems` and `repeats` say what to warn of.
+//! - `status`, `counts`, `trace`, `monitoring` and `checks` only read. `problems` and `repeats` say what to warn of.
 //! - `admin` serves the commands for events. `resolve` retries and discards events, `erase` erases them, and `pause` pauses a
 //!   consumer.
 //! - `editor` adds and removes consumers, `lists` changes their types and topics, and `backfill` delivers older events.
@@ -12,6 +12,7 @@
 pub(crate) mod admin;
 pub(crate) mod backfill;
 pub(crate) mod checks;
+pub(crate) mod counts;
 pub(crate) mod editor;
 pub(crate) mod erase;
 pub(crate) mod lists;

@@ -1,11 +1,11 @@
 //! The SQL of a backfill: where a consumer has its events, and putting past ones between them.
 //!
 //! A backfill reserves a range of ids, and hands them out in the order of the history. Each event that it has placed there has
-//! the outcome `past`. PostgreSQL's queue finds only such an event by its event id, and any other by its lane.
+//! the outcome `past`.
 
 use crate::database::link::Link;
 use crate::database::queue::{IS_KEPT, Queue};
-use crate::store::event::QueueEvent;
+use crate::store::event::{QueueEvent, REUSED_ID};
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Column, Dialect, Row, join};
 use postbox_engine::SourceError;
@@ -81,13 +81,12 @@ impl Link {
         Ok(first_id..first_id + RESERVED_IDS)
     }
 
-    /// Leaves out the events that the consumer has no record of. An event in `reserved` has the outcome `past`.
+    /// Leaves out the events that the consumer has no record of.
     /// With `is_thorough`, it also finds one that has been queued for longer than the inbox keeps its id.
     pub(super) async fn whereabouts(
         &self,
         consumer: &str,
         events: &[&QueueEvent],
-        reserved: &Range<i64>,
         is_thorough: bool,
     ) -> Result<HashMap<Uuid, Whereabouts>, SourceError> {
         let event_ids = Vec::from_iter(events.iter().map(|event| event.event_id));
@@ -100,110 +99,28 @@ impl Link {
         let shared = self.ignored_in_shared(consumer, &unreceived).await?;
         found.extend(own.into_iter().chain(shared).map(|id| (id, Whereabouts::Ignored)));
 
-        // Each search is for the events that no earlier one has found.
-        let unplaced = |found: &HashMap<Uuid, Whereabouts>| {
-            let is_unplaced =
-                |event: &&QueueEvent| found.get(&event.event_id).map_or(is_thorough, |it| *it == Whereabouts::Applied);
-            Vec::from_iter(events.iter().copied().filter(is_unplaced))
-        };
+        let may_be_queued = |id: &Uuid| found.get(id).map_or(is_thorough, |it| *it == Whereabouts::Applied);
+        let ids = Vec::from_iter(events.iter().map(|event| event.event_id).filter(may_be_queued));
+        if ids.is_empty() {
+            return Ok(found);
+        }
 
-        let by_id = self.find_by_event_id(consumer, &unplaced(&found)).await?;
-        found.extend(by_id);
-
-        if self.queue.dialect == Dialect::Postgres {
-            let by_lane = self.find_by_lane(consumer, &unplaced(&found), reserved).await?;
-            found.extend(by_lane);
+        // An id can also be that of a discarded repeat, or have been reused by another event.
+        let find_events = self.lookup_sql(&self.place_columns_sql(), "queue", consumer, &ids);
+        for row in self.query(ACTION, find_events).await?.iter().filter(|row| row.text("reason") != REUSED_ID) {
+            let (id, whereabouts) = read_place(row)?;
+            if !matches!(found.get(&id), Some(Whereabouts::Queued(_))) {
+                found.insert(id, whereabouts);
+            }
         }
         Ok(found)
-    }
-
-    async fn find_by_event_id(
-        &self,
-        consumer: &str,
-        events: &[&QueueEvent],
-    ) -> Result<Vec<(Uuid, Whereabouts)>, SourceError> {
-        if events.is_empty() {
-            return Ok(Vec::new());
-        }
-
-        let queue = &self.queue;
-        let schema = &queue.schema;
-        let columns = self.place_columns_sql();
-        let own_rows = queue.consumers_sql(Some(consumer));
-        let ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ",");
-
-        // The order selects the index, whatever the statistics say. With `=`, the planner would drop it.
-        let find_events = match queue.dialect {
-            Dialect::Postgres => format!(
-                "SET LOCAL enable_sort = off;
-                 SELECT {columns}
-                 FROM unnest(ARRAY[{ids}]::uuid[]) wanted (id)
-                 CROSS JOIN LATERAL (
-                   SELECT *
-                   FROM {schema}.queue
-                   WHERE {own_rows} AND last_outcome = 'past' AND event_id BETWEEN wanted.id AND wanted.id
-                   ORDER BY event_id
-                   LIMIT 1
-                 ) e"
-            ),
-            Dialect::MySql => format!(
-                "SELECT {columns}
-                 FROM {schema}.queue e FORCE INDEX (queue_event_id)
-                 WHERE {own_rows} AND event_id IN ({ids})"
-            ),
-        };
-        self.query(ACTION, find_events).await?.iter().map(read_place).collect()
-    }
-
-    /// Reads the events' lanes, without the part that this backfill fills. Without order, an event's id is its lane.
-    async fn find_by_lane(
-        &self,
-        consumer: &str,
-        events: &[&QueueEvent],
-        reserved: &Range<i64>,
-    ) -> Result<Vec<(Uuid, Whereabouts)>, SourceError> {
-        if events.is_empty() {
-            return Ok(Vec::new());
-        }
-
-        let queue = &self.queue;
-        let events = Vec::from_iter(events.iter().copied().cloned());
-        let events = self.keep_lanes(consumer, &events, false).await?;
-        let lanes = BTreeSet::from_iter(
-            events.iter().flat_map(|event| [event.lane(), event.event_id]).map(|lane| queue.uuid_sql(lane)),
-        );
-
-        let find_in = |has_id: String| {
-            format!(
-                "SELECT {columns}
-                 FROM unnest(ARRAY[{lanes}]::uuid[]) wanted (lane)
-                 CROSS JOIN LATERAL (
-                   SELECT event_id, lane, id, state, last_outcome, is_raw, reason
-                   FROM {schema}.queue
-                   WHERE {own_rows} AND lane = wanted.lane AND {has_id}
-                   ORDER BY id
-                   OFFSET 0
-                 ) e
-                 WHERE e.event_id IN ({ids})",
-                columns = self.place_columns_sql(),
-                lanes = join(&lanes, ","),
-                schema = queue.schema,
-                own_rows = queue.consumers_sql(Some(consumer)),
-                ids = join(events.iter().map(|event| queue.uuid_sql(event.event_id)), ","),
-            )
-        };
-
-        let before = find_in(format!("id < {}", reserved.start));
-        let after = find_in(format!("id >= {}", reserved.end));
-        let rows = self.query(ACTION, format!("SET LOCAL enable_sort = off; {before}; {after}")).await?;
-        rows.iter().map(read_place).collect()
     }
 
     /// What [`read_place`] reads of the queue's row `e`.
     fn place_columns_sql(&self) -> String {
         let queue = &self.queue;
         format!(
-            "{event_id} AS event_id, {lane} AS lane, e.id,
+            "{event_id} AS event_id, {lane} AS lane, e.id, e.reason,
              {is_unplaced} AS is_unplaced, {is_past} AS is_past, {is_kept} AS is_kept, {is_passed} AS is_passed",
             event_id = queue.uuid_text_sql("e.event_id"),
             lane = queue.uuid_text_sql("e.lane"),
@@ -216,11 +133,7 @@ impl Link {
     }
 
     /// Those of the lanes that have an event from a backfill.
-    pub(super) async fn lanes_with_past(
-        &self,
-        consumer: &str,
-        lanes: &BTreeSet<Uuid>,
-    ) -> Result<HashSet<Uuid>, SourceError> {
+    pub(super) async fn lanes_with_past(&self, consumer: &str, lanes: &[Uuid]) -> Result<HashSet<Uuid>, SourceError> {
         if lanes.is_empty() {
             return Ok(HashSet::new());
         }

@@ -91,7 +91,7 @@ impl Queue {
         progress: Progress<'_>,
     ) -> Result<Done, SourceError> {
         require_supported(act)?;
-        let selected = self.selected(&act.selection, filter).await?;
+        let selected = self.selected(act, filter).await?;
         let states = self.dialect.literals(act.states());
         let rows = format!("{selected} AND {} IN {states}", state_sql(act, filter));
 
@@ -156,18 +156,18 @@ impl Resolution<'_> {
     /// `None` after the last page. An event that returns to its lane gets an id above `newest_id`, so it is not selected
     /// twice.
     async fn read_page(&self, name: &str, after_id: i64, newest_id: i64) -> Result<Option<Page>, SourceError> {
+        // With the plain columns, PostgreSQL could read the consumer's whole backlog through the primary key.
         let select_page = format!(
             "SELECT {lane}, id, state
              FROM {rows}
-               AND consumer = {name}
-               AND id > {after_id}
-               AND id <= {newest_id}
+               AND concat(consumer) = {name}
+               AND id + 0 BETWEEN {after_id} + 1 AND {newest_id}
              ORDER BY id
              LIMIT {PAGE_EVENTS}",
             lane = self.queue.uuid_text_sql("lane"),
             rows = self.rows,
         );
-        let rows = self.queue.query("select the events", select_page).await?;
+        let rows = self.queue.query_by_index("select the events", select_page).await?;
 
         let Some(last) = rows.last() else { return Ok(None) };
         let last_id = last.int(1)?;

@@ -1,13 +1,15 @@
 //! Reads the state of each consumer for commands and monitoring: its receiver, the events in each state, and its workers.
 
+use super::counts::Count;
 use crate::database::link::Link;
-use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
+use crate::database::queue::Queue;
 use crate::receive::advice;
 use crate::roster::heartbeats::SILENCE_MAX;
 use crate::workers::{Running, Work};
 use postbox_db::internal::admin::{Admin, Pause, rfc3339};
 use postbox_db::internal::sql::{Dialect, Row};
 use postbox_engine::SourceError;
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 const ACTION: &str = "read the consumers' status";
@@ -40,6 +42,8 @@ pub struct ConsumerStatus {
     pub dead: u64,
     /// The dead events whose aggregate moved on while they had no handler.
     pub late: u64,
+    /// The states whose counts are estimates, because the queue is long.
+    pub estimated: BTreeSet<String>,
     /// The total of messages that were no duplicates.
     pub received: u64,
     pub duplicates: u64,
@@ -85,6 +89,37 @@ impl ConsumerStatus {
     pub fn slow_handler(&self) -> Option<&Running> {
         self.work.running.first().filter(|running| running.duration >= LONG)
     }
+
+    /// `age` is that of the oldest of these events.
+    fn add(&mut self, Count { kind, events, is_estimate, .. }: &Count, age: Option<Duration>) {
+        if let Some(event_type) = &kind.type_aside {
+            *self.work.aside.entry(event_type.clone()).or_default() += events;
+            return;
+        }
+
+        let total = match &*kind.state {
+            "pending" => &mut self.pending,
+            "waiting" => &mut self.waiting,
+            "retry" => &mut self.retry,
+            "early" => &mut self.early,
+            "dead" => &mut self.dead,
+            _ => return,
+        };
+        *total += events;
+
+        if kind.is_unhandled {
+            self.work.unhandled += events;
+        }
+        if kind.is_late {
+            self.late += events;
+        }
+        if kind.state != "dead" {
+            self.lag = self.lag.max(age);
+        }
+        if *is_estimate {
+            self.estimated.insert(kind.state.clone());
+        }
+    }
 }
 
 impl Queue {
@@ -95,18 +130,17 @@ impl Queue {
         }
 
         let receivers = self.read_receivers().await?;
-        let counts = self.count_states().await?;
+        let counts = Box::pin(self.count_events()).await?;
         let pauses = self.pauses().await?;
-        let mut consumers = Vec::from_iter(receivers.into_iter().map(|receiver| receiver.status(&counts, &pauses)));
-
         let is_copy = self.is_copy().await?;
-        for status in &mut consumers {
-            status.is_copy = is_copy;
-            status.work = Box::pin(self.work(&status.consumer)).await?;
+
+        let mut consumers = Vec::new();
+        for receiver in receivers {
+            let work = Box::pin(self.work(&receiver.consumer)).await?;
+            consumers.push(ConsumerStatus { is_copy, ..receiver.status(work, &counts, &pauses) });
         }
 
         Box::pin(self.offer_answers(&mut consumers)).await?;
-        Box::pin(self.count_without_handler(&mut consumers)).await?;
         Ok(consumers)
     }
 
@@ -124,37 +158,6 @@ impl Queue {
 
             let successors = roster.successors(&status.consumer, older);
             status.answers = advice::waits(self, &status.consumer, older, &successors).hint;
-        }
-        Ok(())
-    }
-
-    /// Fills in the events that wait for a handler, have stepped aside, or are late. One scan serves all consumers.
-    async fn count_without_handler(&self, consumers: &mut [ConsumerStatus]) -> Result<(), SourceError> {
-        // The table stores a dead event that blocks nothing as `skipped`.
-        let count_events = format!(
-            "SELECT consumer, state, {event_type} AS event_type, count(*) AS events
-             FROM {schema}.queue
-             WHERE {ours} AND (
-               state = 'suspect' AND last_outcome = 'unhandled'
-               OR state = 'skipped' AND last_outcome = 'overtaken'
-               OR {HAS_STEPPED_ASIDE})
-             GROUP BY 1, 2, 3",
-            event_type = self.dialect.exact("event_type"),
-            schema = self.schema,
-            ours = self.consumers_sql(None),
-        );
-
-        for row in self.query(ACTION, count_events).await? {
-            let Some(status) = consumers.iter_mut().find(|status| status.consumer == row.text("consumer")) else {
-                continue;
-            };
-            let events = row.int("events")?.unsigned_abs();
-
-            match &*row.text("state") {
-                "suspect" => status.work.unhandled += events,
-                "skipped" => status.late += events,
-                _ => *status.work.aside.entry(row.text("event_type")).or_default() += events,
-            }
         }
         Ok(())
     }
@@ -213,27 +216,6 @@ impl Queue {
         };
         self.query(ACTION, read_receivers).await?.iter().map(receiver).collect()
     }
-
-    async fn count_states(&self) -> Result<Vec<StateCount>, SourceError> {
-        let count_states = format!(
-            "SELECT consumer, state, count(*) AS events, {oldest_at} AS oldest_at
-             FROM {events}
-             WHERE {ours} AND NOT {HAS_STEPPED_ASIDE}
-             GROUP BY consumer, state",
-            oldest_at = self.dialect.micros("min(received_at)"),
-            events = self.events_sql(),
-            ours = self.consumers_sql(None),
-        );
-        let count = |row: &Row| {
-            Ok(StateCount {
-                consumer: row.text("consumer"),
-                state: row.text("state"),
-                events: row.int("events")?.unsigned_abs(),
-                oldest_at: row.micros("oldest_at")?,
-            })
-        };
-        self.query(ACTION, count_states).await?.iter().map(count).collect()
-    }
 }
 
 /// A consumer's row in `queue_receiver`. Times are in microseconds since the Unix epoch, by the server's clock.
@@ -253,43 +235,28 @@ struct Receiver {
     pause_reason: String,
 }
 
-/// One consumer's events in one state.
-struct StateCount {
-    consumer: String,
-    state: String,
-    events: u64,
-    oldest_at: Option<i64>,
-}
-
 impl Receiver {
-    /// The consumer's status, without its workers. `counts` and `pauses` are those of all consumers.
-    fn status(self, counts: &[StateCount], pauses: &[Pause]) -> ConsumerStatus {
+    /// `counts` and `pauses` are those of all consumers.
+    fn status(self, work: Work, counts: &[Count], pauses: &[Pause]) -> ConsumerStatus {
         let age = |at: i64| Duration::from_micros((self.now - at).max(0) as u64);
-        let in_state =
-            |state: &str| counts.iter().find(|count| count.consumer == self.consumer && count.state == state);
-        let count = |state| in_state(state).map_or(0, |count| count.events);
-        let unapplied_states = ["pending", "waiting", "retry", "early"];
-        let oldest_at = unapplied_states.into_iter().filter_map(|state| in_state(state)?.oldest_at).min();
-
         let paused_until = self.paused_until.filter(|until| *until > self.now);
 
         let mut status = ConsumerStatus {
             handler_pause: paused_until
                 .map(|until| HandlerPause { reason: self.pause_reason.clone(), until: rfc3339(until) }),
             consumer: self.consumer.clone(),
-            lag: oldest_at.map(age),
-            pending: count("pending"),
-            waiting: count("waiting"),
-            retry: count("retry"),
-            early: count("early"),
-            dead: count("dead"),
             received: self.received,
             duplicates: self.duplicates,
             may_replace: self.may_replace.clone(),
             last_applied: self.last_applied_at.map(age),
             pause: pauses.iter().find(|pause| pause.stream == self.consumer).cloned(),
+            work,
             ..ConsumerStatus::default()
         };
+        for count in counts.iter().filter(|count| count.kind.consumer == self.consumer) {
+            status.add(count, count.oldest_at.map(age));
+        }
+
         if self.is_held {
             status.receiver = self.owner;
             status.stall = self.error;

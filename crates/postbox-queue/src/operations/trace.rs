@@ -4,6 +4,7 @@
 //! queue counts as applied, unless it was ignored.
 
 use super::admin::time;
+use crate::database::events::{DETAILS, Rows};
 use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
 use crate::store::ignored::SHARED;
 use postbox_db::internal::admin::{Attempt, DueTimes, Trace, attempts};
@@ -44,32 +45,30 @@ impl Queue {
 
     /// Who has discarded the event, and why.
     async fn discarded_by(&self, consumer: &str, event: Uuid) -> Result<Option<String>, SourceError> {
+        let Rows { table, condition, .. } = self.rows_with_ids(&[event]);
         let read_operator = format!(
             "SELECT discarded_by
-             FROM {schema}.queue
-             WHERE {of_consumer} AND event_id = {id} AND discarded_by IS NOT NULL",
-            schema = self.schema,
+             FROM {table}
+             WHERE {condition} AND {of_consumer} AND discarded_by IS NOT NULL",
             of_consumer = self.consumers_sql(Some(consumer)),
-            id = self.uuid_sql(event),
         );
 
-        let rows = self.query("read who has discarded the event", read_operator).await?;
+        let rows = self.query_by_index("read who has discarded the event", read_operator).await?;
         Ok(rows.first().map(|row| format!("discard by {}", row.text(0))))
     }
 
     /// The recent failures of each consumer that still holds the event.
     pub(super) async fn read_attempts(&self, event: Uuid) -> Result<Vec<Attempt>, SourceError> {
+        let Rows { table, condition, .. } = self.rows_with_ids(&[event]);
         let read_histories = format!(
             "SELECT consumer, history
-             FROM {schema}.queue
-             WHERE {ours} AND event_id = {id}
+             FROM {table}
+             WHERE {condition} AND {ours}
              ORDER BY consumer, id",
-            schema = self.schema,
             ours = self.consumers_sql(None),
-            id = self.uuid_sql(event),
         );
 
-        let rows = self.query("read the event's failures", read_histories).await?;
+        let rows = self.query_by_index("read the event's failures", read_histories).await?;
         Ok(rows.iter().flat_map(|row| attempts::parse(&row.text(0), &row.text(1))).collect())
     }
 
@@ -78,14 +77,13 @@ impl Queue {
         let read_times = format!(
             "SELECT consumer, {retry_at}
              FROM {events}
-             WHERE {ours} AND event_id = {id} AND state = 'retry' AND NOT {HAS_STEPPED_ASIDE}",
+             WHERE {ours} AND state = 'retry' AND NOT {HAS_STEPPED_ASIDE}",
             retry_at = self.dialect.micros("retry_at"),
-            events = self.events_sql(),
+            events = self.events_sql(&self.rows_with_ids(&[event]), DETAILS),
             ours = self.consumers_sql(None),
-            id = self.uuid_sql(event),
         );
 
-        let rows = self.query("read the event's next attempts", read_times).await?;
+        let rows = self.query_by_index("read the event's next attempts", read_times).await?;
         rows.iter().map(|row| Ok((row.text(0), time(row, 1)?.unwrap_or_default()))).collect()
     }
 
@@ -131,12 +129,12 @@ impl Queue {
              SELECT consumer, {ignored_columns}
              FROM {schema}.queue_ignored
              WHERE {is_selected}",
-            events = self.events_sql(),
+            events = self.events_sql(&self.rows_with_ids(events), DETAILS),
             accepted_at = dialect.micros("accepted_at"),
             received_at = dialect.micros("received_at"),
             applied_at = dialect.micros("applied_at"),
         );
-        let rows = self.query("trace the events", read_inbox_then_queue).await?;
+        let rows = self.query_by_index("trace the events", read_inbox_then_queue).await?;
 
         // A later row replaces an earlier one of the same consumer. A shared row of `queue_ignored` names several.
         let mut found = BTreeMap::<String, Vec<Trace>>::new();

@@ -68,18 +68,21 @@ impl Link {
     }
 
     /// Selects `columns` of a consumer's rows `e` with these event ids.
-    pub(super) fn lookup_sql(&self, columns: &str, table: &str, consumer: &str, events: &[Uuid]) -> String {
+    pub(crate) fn lookup_sql(&self, columns: &str, table: &str, consumer: &str, events: &[Uuid]) -> String {
         let queue = &self.queue;
         let schema = &queue.schema;
         let own_rows = queue.consumers_sql(Some(consumer));
         let ids = join(events.iter().map(|id| queue.uuid_sql(*id)), ",");
 
-        // PostgreSQL's queue has no index on the event id.
-        if queue.dialect == Dialect::MySql || table == "queue" {
-            return format!("SELECT {columns} FROM {schema}.{table} e WHERE {own_rows} AND event_id IN ({ids})");
+        if queue.dialect == Dialect::MySql {
+            let index = if table == "queue" { " FORCE INDEX (queue_event_id)" } else { "" };
+            return format!("SELECT {columns} FROM {schema}.{table} e{index} WHERE {own_rows} AND event_id IN ({ids})");
         }
 
-        // The order selects the primary key, whatever the statistics say. With `=`, the planner would drop it.
+        // Only the queue can have an id twice.
+        let limit = if table == "queue" { "OFFSET 0" } else { "LIMIT 1" };
+
+        // The order selects the index, whatever the statistics say. With `=`, the planner would drop it.
         format!(
             "SET LOCAL enable_sort = off;
              SELECT {columns}
@@ -89,7 +92,7 @@ impl Link {
                FROM {schema}.{table}
                WHERE {own_rows} AND event_id BETWEEN wanted.id AND wanted.id
                ORDER BY event_id
-               LIMIT 1
+               {limit}
              ) e"
         )
     }

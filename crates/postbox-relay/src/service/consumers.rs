@@ -65,6 +65,7 @@ impl Consumer<'_> {
             "early": status.early,
             "dead": status.dead,
             "late": status.late,
+            "estimated": status.estimated,
             "received": status.received,
             "duplicates": status.duplicates,
             "last_applied_s": status.last_applied.map(seconds),

@@ -23,10 +23,10 @@ pub const POSTGRES: &[Files] = &[
     ("audit", files!("postgres": "audit")),
     (
         "queue",
-        files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "walk", "leasing", "dispatch",
-            "consumers", "declare", "report", "failures", "operations", "copies", "lists", "new_types",
+        files!("postgres/queue": "tables", "receipts", "enqueue", "outcomes", "lease", "take", "walk", "payloads", "leasing",
+            "dispatch", "consumers", "declare", "report", "failures", "operations", "copies", "lists", "new_types",
             "inheritance", "unhandled", "resting", "pauses", "order", "rate", "frozen", "new_consumers", "warnings",
-            "mistakes", "draining", "comments"),
+            "mistakes", "draining", "others", "comments"),
     ),
 ];
 
@@ -38,7 +38,7 @@ pub const MYSQL: &[Files] = &[
         "queue",
         files!("mysql/queue": "tables", "enqueue", "outcomes", "lease", "take", "dispatch", "consumers",
             "owner", "declare", "report", "failures", "operations", "lists", "new_types", "inheritance", "unhandled", "resting",
-            "pauses", "order", "rate", "frozen", "new_consumers", "warnings", "mistakes", "draining"),
+            "pauses", "order", "rate", "frozen", "new_consumers", "warnings", "mistakes", "draining", "others"),
     ),
 ];
 

@@ -6,6 +6,7 @@
 //! Held events are those that the relay cannot publish yet, such as delayed and dead (permanently failed) ones. In a
 //! consumer's queue, a lane is one aggregate's events, and a lease is a worker's right to a batch.
 
+mod backlog;
 pub(super) mod database;
 mod polls;
 

@@ -26,7 +26,7 @@ fn encode(text: &str) -> String {
 }
 
 /// The dashboard of a relay, or of `postbox dashboard`.
-struct Client {
+pub(crate) struct Client {
     address: String,
 }
 
@@ -37,7 +37,7 @@ struct Response {
 }
 
 impl Client {
-    fn of(process: &Running) -> Client {
+    pub(crate) fn of(process: &Running) -> Client {
         let line = process.stderr.wait_for("dashboard: http://");
         let (_, url) = line.split_once("http://").unwrap();
         Client { address: url.split('/').next().unwrap().into() }
@@ -74,7 +74,7 @@ impl Client {
         body
     }
 
-    fn get(&self, path: &str) -> Value {
+    pub(crate) fn get(&self, path: &str) -> Value {
         self.call("GET", path, "", 200)
     }
 

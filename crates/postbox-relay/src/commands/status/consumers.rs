@@ -46,14 +46,18 @@ fn row(consumer: &Consumer<'_>) -> Vec<String> {
     let status = &consumer.status;
     // A consumer whose queue the relay fills needs no receiver, so "none" would be a false alarm.
     let receiver = status.receiver.as_deref().unwrap_or(if consumer.needs_receiver { "none" } else { "-" });
+    let count = |state: &str, events: u64| {
+        let about = if status.estimated.contains(state) { "about " } else { "" };
+        format!("{about}{events}")
+    };
 
     vec![
         status.consumer.clone(),
-        status.pending.to_string(),
-        status.dead.to_string(),
-        status.retry.to_string(),
-        status.waiting.to_string(),
-        status.early.to_string(),
+        count("pending", status.pending),
+        count("dead", status.dead),
+        count("retry", status.retry),
+        count("waiting", status.waiting),
+        count("early", status.early),
         age(status.lag),
         age(status.last_applied),
         receiver.into(),

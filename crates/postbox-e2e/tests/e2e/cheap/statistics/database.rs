@@ -17,6 +17,7 @@ impl Database {
             ("shared_preload_libraries", "auto_explain"),
             ("auto_explain.log_min_duration", "0"),
             ("auto_explain.log_analyze", "on"),
+            ("auto_explain.log_buffers", "on"),
             ("auto_explain.log_timing", "off"),
         ];
         let extra = settings.map(|(name, value)| (name.into(), value.into())).to_vec();
@@ -125,6 +126,14 @@ impl Database {
         reads.retain(|(_, text)| !text.contains(" on pg_") && !text.contains("information_schema"));
         reads
     }
+
+    /// The buffers that PostgreSQL has read during `action`, or the rows that MySQL has examined.
+    pub(super) fn cost(&self, action: impl FnOnce()) -> u64 {
+        match self {
+            Database::Postgres(_) => self.reads(action).iter().map(|(_, plan)| buffers_of(plan)).sum(),
+            Database::MySql(_) => self.reads(action).iter().map(|(rows, _)| rows).sum(),
+        }
+    }
 }
 
 /// See [`Database::begin`].
@@ -161,4 +170,12 @@ fn rows_of(plan: &str) -> u64 {
         most = most.max((rows * loops) as u64);
     }
     most
+}
+
+/// A plan's first count includes those of its steps.
+fn buffers_of(plan: &str) -> u64 {
+    let counts = plan.lines().find_map(|line| line.split_once("Buffers: shared ")).map_or("", |(_, counts)| counts);
+    let read = counts.split([' ', ',']).filter_map(|count| count.strip_prefix("hit=").or(count.strip_prefix("read=")));
+
+    read.map(|number| number.parse::<u64>().unwrap()).sum()
 }

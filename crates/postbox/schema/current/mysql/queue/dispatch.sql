@@ -50,6 +50,7 @@ BEGIN
   WHERE consumer = who
     AND seen_at < utc_timestamp(6) - INTERVAL 1 HOUR - INTERVAL coalesce(timeout_ms, 0) DIV 1000 SECOND;
 
+  CALL {schema}.queue_skip_others(who, caller);
   CALL {schema}.queue_drop_kept(who);
   CALL {schema}.queue_wake(who);
 END;;
@@ -133,7 +134,7 @@ BEGIN
   DECLARE lease_id, this binary(16);
   DECLARE taken, room, size int DEFAULT 0;
   DECLARE start, bytes bigint DEFAULT 0;
-  DECLARE due_from datetime(6) DEFAULT '1000-01-01';  -- the lanes before this are left for other workers
+  DECLARE due_from datetime(6);                -- the lanes before this are left for other workers
   DECLARE has_trial, trial, is_abandoned, is_refused, is_last boolean DEFAULT FALSE;
   DECLARE own_rate varbinary(16);
   DECLARE allowed, leased int DEFAULT 0;
@@ -149,13 +150,13 @@ BEGIN
     CALL {schema}.queue_return(name, late, max);
   END IF;
 
-  SELECT w.refused, coalesce(w.rate, c.rate),
+  SELECT w.refused, coalesce(w.rate, c.rate), coalesce(w.skips_until, '1000-01-01'),
     EXISTS (
       SELECT 1
       FROM {schema}.queue_lease s
       WHERE s.worker = taker AND s.is_trial AND s.taken_at > utc_timestamp(6) - INTERVAL 1 MINUTE
     )
-  INTO refusals, own_rate, has_trial
+  INTO refusals, own_rate, due_from, has_trial
   FROM {schema}.queue_consumer c
   LEFT JOIN {schema}.queue_worker w ON w.consumer = c.consumer AND w.id = taker
   WHERE c.consumer = name;

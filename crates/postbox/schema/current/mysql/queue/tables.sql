@@ -211,6 +211,9 @@ CREATE TABLE {schema}.queue (
   -- This key detects a duplicate of an event that has stayed here for longer than its row in the inbox.
   KEY queue_event_id (event_id),
 
+  -- With this key, commands and the dashboard cost the same beside any backlog.
+  KEY queue_arrival (consumer, state, received_at, id),
+
   -- A handler must never get an event without its content.
   CONSTRAINT queue_pieces_stay_dead
     CHECK (NOT is_in_pieces OR state IN ('dead', 'skipped', 'early', 'discarded'))
@@ -321,6 +324,8 @@ CREATE TABLE {schema}.queue_worker (
   refused      mediumtext,               -- the versions that it has no handler for; see resting.sql
   rate         varbinary(16),            -- as it has declared
   delivered_at datetime(6),              -- by then, the stream had sent all from before its start; see draining.sql
+  skips_until  datetime(6),              -- the lanes that were due before this are for other workers; see others.sql
+  skips_key    bigint,                   -- a hash of the facts under which that holds
 
   PRIMARY KEY (consumer, id)
 ) ENGINE = InnoDB CHARACTER SET utf8mb4;

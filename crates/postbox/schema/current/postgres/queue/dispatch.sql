@@ -2,26 +2,27 @@
 -- lease.sql has the calls around each handler.
 --
 --   CALL dispatch_leases(..)    at least once a second
+--   SELECT read_payloads(..)    if that call has left out large payloads
 --   CALL leave_queue(..)        at shutdown
 --
 -- Call the procedures outside a transaction. Their first COMMIT lets them choose the isolation level. They commit again
 -- before they reply, so a client that goes silent holds no lock.
 
--- Stores a heartbeat, does the work that is due once a second, and returns the time before which no lane is due.
+-- Stores a heartbeat, does the work that is due once a second, and returns the time before which no lane is due for the worker.
 CREATE FUNCTION {schema}.queue_heartbeat(consumer text, worker uuid, name text, concurrency integer, held jsonb)
 RETURNS timestamptz
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  due_from timestamptz;
+  due_from timestamptz := {schema}.queue_skip_others(consumer, worker);
   now_us   bigint := extract(epoch FROM now()) * 1000000;
   timeout  integer;
   rate     text;
 BEGIN
   SELECT l.due_at INTO due_from
   FROM {schema}.queue_lane l
-  WHERE l.consumer = consumer AND l.due_at <= now()
+  WHERE l.consumer = consumer AND l.due_at BETWEEN due_from AND now()
   ORDER BY l.due_at
   LIMIT 1;
 

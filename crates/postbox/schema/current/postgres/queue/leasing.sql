@@ -18,12 +18,13 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  addresses tid[];
-  lanes     uuid[];
-  heads     bigint[];
-  leases    uuid[];
-  ordinary  bigint;
-  repeats   integer[];                           -- the places of the lanes that begin with a repeat
+  addresses  tid[];
+  lanes      uuid[];
+  heads      bigint[];
+  leases     uuid[];
+  ordinary   bigint;
+  inline_max integer := {schema}.queue_inline_max();
+  repeats    integer[];                          -- the places of the lanes that begin with a repeat
 BEGIN
   SELECT array_agg(due.ctid), array_agg(due.lane), array_agg(due.head), array_agg(gen_random_uuid())
   INTO addresses, lanes, heads, leases
@@ -47,8 +48,12 @@ BEGIN
   FROM generate_series(1, cardinality(lanes)) n
   CROSS JOIN LATERAL (
     SELECT e.is_repeat,
-      concat(left(row_to_json(fields)::text, -1), ',"payload":', coalesce('"' || encode(e.payload, 'hex') || '"', 'null'), '}')
-        AS object,
+      concat(left(row_to_json(fields)::text, -1), CASE
+        WHEN e.payload IS NULL THEN ',"payload":null}'
+        WHEN octet_length(e.payload) > inline_max THEN
+          ',"payload_key":"' || {schema}.queue_payload_key(e.lane, e.id, e.event_id) || '"}'
+        ELSE ',"payload":"' || encode(e.payload, 'hex') || '"}'
+      END) AS object,
       (SELECT true
        FROM {schema}.queue later
        WHERE later.consumer = e.consumer AND later.lane = e.lane AND later.id > e.id
@@ -156,12 +161,14 @@ BEGIN
       'schema_version', (w.event).schema_version,
       'content_type', (w.event).content_type,
       'headers', (w.event).headers::text,
-      'payload', encode((w.event).payload, 'hex'),
+      CASE WHEN w.payload_key IS NULL THEN 'payload' ELSE 'payload_key' END,
+      coalesce(w.payload_key, encode((w.event).payload, 'hex')),
       'topic', (w.event).topic,
       'attempts', (w.event).attempts,
       'received_at', (w.event).received_at,
       'published_at', coalesce((w.event).published_at, (w.event).received_at),
       'is_backfill', (w.event).is_backfill,
       'is_repeat', (w.event).is_repeat)::text
-    FROM {schema}.queue_walk_lanes(policy, worker, concurrency, held, max, batch, due_from, types, prepared.late) w);
+    FROM {schema}.queue_walk_lanes(
+      policy, worker, concurrency, held, max, batch, due_from, types, prepared.late, {schema}.queue_inline_max()) w);
 END $body$;

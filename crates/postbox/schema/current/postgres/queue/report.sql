@@ -31,6 +31,7 @@ END $body$;
 --   with_transaction     running leases, which are lost if their transaction is gone
 --   without_transaction  running leases, which are lost if they have ended
 --   until_empty          true to ask for `is_drained`
+--   inline_max           the size in bytes above which the worker reads a payload itself; see payloads.sql
 --
 -- `events` is a JSON array of the leased events. `status` is a JSON object with `lost`, `is_drained`, and `lease_ms`, for
 -- which the worker's leases are safe without another call. The first call, and one about every five seconds, also has
@@ -65,6 +66,7 @@ DECLARE
   paused   text;
   awaited  record;
   obstacle text;
+  setting  text;
 
   -- A worker that ends when the queue is empty would never have run for five minutes.
   skips_downtime boolean := NOT given @> '{"until_empty": true}';
@@ -91,6 +93,7 @@ BEGIN
       SET LOCAL synchronous_commit = off;
     END IF;
 
+    setting := set_config('postbox.inline_max', coalesce(given ->> 'inline_max', ''), true);
     served := {schema}.queue_serve(consumer, worker::uuid, name, concurrency, held, max, batch, true, skips_downtime);
     events := served.events;
     EXIT WHEN events IS NOT NULL;

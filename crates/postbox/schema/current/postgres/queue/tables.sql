@@ -200,6 +200,14 @@ CREATE TABLE {schema}.queue (
   PRIMARY KEY (consumer, lane, id)
 ) WITH (autovacuum_vacuum_scale_factor = 0.02);
 
+-- PostgreSQL's default compression takes several times as long to store a large payload. A server can be built without lz4.
+DO $body$
+BEGIN
+  ALTER TABLE {schema}.queue ALTER COLUMN payload SET COMPRESSION lz4;
+EXCEPTION WHEN feature_not_supported THEN
+  NULL;
+END $body$;
+
 CREATE INDEX queue_early ON {schema}.queue (consumer, lane, aggregate_seq, id)
 WHERE state = 'early';
 
@@ -208,6 +216,12 @@ WHERE state IN ('discarded', 'reread');
 
 CREATE INDEX queue_aside ON {schema}.queue (consumer, event_type, lane)
 WHERE state = 'aside';
+
+-- With these two, commands and the dashboard cost the same beside any backlog. Neither has a column by which the routines find
+-- an event, so the planner cannot mistake them for the primary key.
+CREATE INDEX queue_arrival ON {schema}.queue ((consumer || ' ' || state), received_at);
+
+CREATE INDEX queue_event_id ON {schema}.queue (event_id);
 
 -- Finds the events that a backfill has placed.
 CREATE INDEX queue_past ON {schema}.queue (consumer, event_id)
@@ -333,13 +347,15 @@ CREATE TABLE {schema}.queue_worker (
   held         jsonb       NOT NULL,             -- see dispatch_leases()
   started_at   timestamptz NOT NULL DEFAULT now(),
   seen_at      timestamptz NOT NULL,
-  due_from     timestamptz NOT NULL,             -- at seen_at, no lane was due before this; infinity in a copy
+  due_from     timestamptz NOT NULL,             -- at seen_at, no lane was due for it before this; infinity in a copy
   event_types  text,                             -- the result of queue_types_of()
   revision     bigint,                           -- the consumer's revision at that time
   timeout_ms   integer,                          -- as it has declared; 0 if its handlers have no time limit
   refused      jsonb,                            -- the versions that it has no handler for; see resting.sql
   rate         text,                             -- as it has declared
   delivered_at timestamptz,                      -- by then, the stream had sent all from before its start; see draining.sql
+  skips_until  timestamptz,                      -- the lanes that were due before this are for other workers; see others.sql
+  skips_key    bigint,                           -- a hash of the facts under which that holds
   PRIMARY KEY (consumer, id)
 ) WITH (fillfactor = 20);
 

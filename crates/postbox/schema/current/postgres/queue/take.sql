@@ -96,7 +96,7 @@ BEGIN
     SELECT w.lease, (w.event).event_id, (w.event).event_type, (w.event).aggregate_type, (w.event).aggregate_id,
       (w.event).aggregate_seq, (w.event).schema_version, (w.event).content_type, (w.event).headers, (w.event).payload,
       (w.event).topic, (w.event).attempts, (w.event).received_at
-    FROM {schema}.queue_walk_lanes(policy, NULL, 1, '{}', 1, room, '-infinity', types, late) w;
+    FROM {schema}.queue_walk_lanes(policy, NULL, 1, '{}', 1, room, '-infinity', types, late, NULL) w;
     GET DIAGNOSTICS taken = ROW_COUNT;
   END IF;
 

@@ -14,9 +14,10 @@ CREATE FUNCTION {schema}.queue_walk_lanes(
   batch       integer,
   due_from    timestamptz,
   types       jsonb,                             -- see queue_types_of()
-  late        text[]                             -- see queue_returning()
+  late        text[],                            -- see queue_returning()
+  inline_max  integer                            -- see payloads.sql
 )
-RETURNS TABLE (lease uuid, event {schema}.queue)
+RETURNS TABLE (lease uuid, event {schema}.queue, payload_key text)
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
@@ -141,6 +142,13 @@ BEGIN
           lasts[runs] := event.id;
           repeats := event.is_repeat;
           bytes := bytes + coalesce(octet_length(event.payload), 0);
+
+          -- Returning the row would decompress and copy its payload.
+          payload_key := NULL;
+          IF octet_length(event.payload) > inline_max THEN
+            payload_key := {schema}.queue_payload_key(event.lane, event.id, event.event_id);
+            event.payload := NULL;
+          END IF;
 
           RETURN NEXT;
 

@@ -2,7 +2,7 @@
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
 -- rebuilt. A run until empty waits for the stream. A worker claims its consumer, and ends the sessions of other users.
--- Each state of a lane or an event has a name.
+-- Each state of a lane or an event has a name. Commands find events by their state and arrival.
 SET sql_mode = 'TRADITIONAL', NAMES utf8mb4;
 
 -- Workers wait behind each ALTER, so a long transaction or a dump must make it fail soon.
@@ -16,7 +16,9 @@ ALTER TABLE {schema}.queue_consumer
   ADD COLUMN split_into           mediumtext CHARACTER SET utf8mb4;
 
 ALTER TABLE {schema}.queue_worker
-  ADD COLUMN delivered_at datetime(6);
+  ADD COLUMN delivered_at datetime(6),
+  ADD COLUMN skips_until  datetime(6),
+  ADD COLUMN skips_key    bigint;
 
 ALTER TABLE {schema}.queue_type
   ADD COLUMN consumers mediumblob;
@@ -31,7 +33,8 @@ ALTER TABLE {schema}.queue
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN aggregate_lane binary(16),
-  ADD COLUMN reason         varbinary(32);
+  ADD COLUMN reason         varbinary(32),
+  ADD KEY queue_arrival (consumer, state, received_at, id);
 
 ALTER TABLE {schema}.queue_lane
   ADD COLUMN state           varbinary(9) NOT NULL DEFAULT 'scheduled',
@@ -84,7 +87,9 @@ DELIMITER ;;
 -- install: queue_lease_lane fb3a213bfe1ef2af
 -- install: queue_lease_run 8fea1b8094ee415b
 -- install: queue_prepare_worker cf3ed0599b1d340d
--- install: queue_lease_due 663d338a0fbdcad6
+-- install: queue_skip_others 89a991bfeae41a37
+-- install: queue_heartbeat aab43bdd69d2826a
+-- install: queue_lease_due fd1918d29bb872f8
 -- install: is_drained 569ed8b1c52f1d8c
 -- install: subscribe f94af66d89aa76fd
 -- install: queue_check_option d32f75f7c4620254

@@ -1,7 +1,8 @@
 -- compatible-from: 10
 -- Workers call join_queue(). A handler can pause its consumer, and no type waits in an outage any more. A new consumer
 -- inherits in pages, and waits if it shares a type with an older one. A consumer can do without order, and can be split or
--- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name.
+-- rebuilt. A run until empty waits for the stream. Each state of a lane or an event has a name. Workers read large
+-- payloads as rows. Commands find events by their id, and by their state and arrival.
 
 -- Each worker's call reads queue_consumer first, so it waits there before it has locked another table. A receiver or a query may
 -- lock in another order, and a deadlock with one only ends this attempt.
@@ -28,7 +29,9 @@ ALTER TABLE {schema}.queue_consumer
   ADD COLUMN split_into           text;
 
 ALTER TABLE {schema}.queue_worker
-  ADD COLUMN delivered_at timestamptz;
+  ADD COLUMN delivered_at timestamptz,
+  ADD COLUMN skips_until  timestamptz,
+  ADD COLUMN skips_key    bigint;
 
 ALTER TABLE {schema}.queue_type
   ADD COLUMN consumers text;
@@ -48,6 +51,18 @@ ALTER TABLE {schema}.queue
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT false,
   ADD COLUMN aggregate_lane uuid,
   ADD COLUMN reason         text;
+
+-- PostgreSQL's default compression takes several times as long to store a large payload. A server can be built without lz4.
+DO $body$
+BEGIN
+  ALTER TABLE {schema}.queue ALTER COLUMN payload SET COMPRESSION lz4;
+EXCEPTION WHEN feature_not_supported THEN
+  NULL;
+END $body$;
+
+CREATE INDEX queue_arrival ON {schema}.queue ((consumer || ' ' || state), received_at);
+
+CREATE INDEX queue_event_id ON {schema}.queue (event_id);
 
 ALTER TABLE {schema}.queue_lane
   ADD COLUMN state           text COLLATE "C" NOT NULL DEFAULT 'scheduled',
@@ -142,7 +157,10 @@ DROP PROCEDURE IF EXISTS {schema}.dispatch(text, text, text, integer, text, inte
 DROP FUNCTION IF EXISTS {schema}.queue_store;
 DROP FUNCTION IF EXISTS {schema}.queue_resting;
 
--- install: queue_walk_lanes 9707b2029aef3f42
+-- install: queue_inline_max 64837a0dde63dfad
+-- install: queue_payload_key 87078147a190a668
+-- install: read_payloads 769b43a4c66880e7
+-- install: queue_walk_lanes cb740c3e135ebead
 -- install: join_queue c74d2b17d13e5e9e
 -- install: queue_begin_inheritance b5b9f68744904cf0
 -- install: queue_inherit_events e330769e49dc105b
@@ -167,17 +185,19 @@ DROP FUNCTION IF EXISTS {schema}.queue_resting;
 -- install: queue_seize 0646cee1c099520f
 -- install: end_lease 37d707582ee03f74
 -- install: check_lease ad757ff11a850cfc
--- install: take cf7fee57916f66e8
+-- install: take 4ff4e66a0f81321f
 -- install: complete 54b89b34014a8058
--- install: queue_lease_heads edc13b9c678d473c
+-- install: queue_lease_heads 9ff0e470d25bd0f8
 -- install: queue_prepare_worker df182ede542b3152
--- install: queue_lease_due 3f87c4d53adccea3
+-- install: queue_lease_due 3279de611b87208a
+-- install: queue_skip_others 6432e81ef280ffdb
+-- install: queue_heartbeat 0cbcbbe514ded6e9
 -- install: queue_serve 15cd16aea5f548d9
 -- install: is_drained 26ef18012faa940b
 -- install: subscribe 050593f9c3169b18
 -- install: queue_check_option 6935cdcdee42cfd2
 -- install: declare_consumer 59a4f73389147a08
--- install: dispatch_leases 8cc602ae584e8bd0
+-- install: dispatch_leases 5c3a93d61622b4df
 -- install: queue_predict_death 0cd5a68f991afa2c
 -- install: fail_lease c402f5d1ab0d2643
 -- install: queue_resolve 4b3a5b4bee07179c
@@ -265,7 +285,7 @@ BEGIN
     WHERE c.oid = queue AND a.privilege_type IN ('INSERT', 'DELETE') AND p.proacl IS NOT NULL AND NOT p.prosecdef
       AND (p.proname LIKE 'queue\_%' OR p.proname IN (
         'dispatch_leases', 'begin_lease', 'finish_lease', 'end_lease', 'fail_lease', 'check_lease', 'leave_queue', 'is_drained',
-        'join_queue', 'declare_worker', 'declare_consumer', 'subscribe', 'set_consumer', 'pause_consumer'))
+        'join_queue', 'declare_worker', 'declare_consumer', 'subscribe', 'set_consumer', 'pause_consumer', 'read_payloads'))
   LOOP
     EXECUTE format('GRANT EXECUTE ON ROUTINE %s TO %s', granted.routine, granted.role);
   END LOOP;
