@@ -57,7 +57,7 @@ pub(crate) enum Scenario {
     Mongodb,
     /// The rate of receiving, compared with COPY, and of applying, compared with an unordered queue
     Receive,
-    /// The Go and TypeScript workers, compared with River, pg-boss and graphile-worker
+    /// Each library's worker, compared with a bare loop of its driver and with its language's job queues
     Workers,
     /// The README's path from an order to its invoice, compared with River: database CPU, latency and the highest rate
     Orders,
@@ -95,6 +95,9 @@ pub(crate) struct Scale {
     /// Number of rounds
     #[arg(long)]
     rounds: Option<usize>,
+    /// workers: measure only this library
+    #[arg(long, value_enum)]
+    library: Option<workers::Library>,
     /// peers: events per second, for kills
     #[arg(long, default_value_t = 1_000)]
     rate: u64,

@@ -13,8 +13,9 @@ use std::process::Command;
 use std::time::Duration;
 
 /// River is a job queue for Go, and `river-5ms` shortens its pause between fetches. `postbox-batch` applies up to 16 events in
-/// a transaction. With `no-queue`, the writer bills its own order in a second transaction.
-const CONTENDERS: [&str; 5] = ["postbox", "postbox-batch", "river", "river-5ms", "no-queue"];
+/// a transaction, and `postbox-list` has a handler that takes a list. With `no-queue`, the writer bills its own order in a
+/// second transaction.
+const CONTENDERS: [&str; 6] = ["postbox", "postbox-batch", "postbox-list", "river", "river-5ms", "no-queue"];
 /// A rate of 0 stands for as many as possible.
 const LOADS: [Load; 4] = [
     Load { orders_per_s: 20, consumers: 1 },

@@ -174,7 +174,14 @@ async fn applying(binary: &Path, scale: Scale) -> Result<()> {
 
 /// Fills the queue as a receiver would. `aggregate` and `state` are expressions of the event's number `n`.
 pub(super) async fn enqueue(client: &Client, events: u64, aggregate: &str, state: &str, size: usize) -> Result<()> {
-    for first in (1..=events).step_by(10_000) {
+    // The payload is JSON with `size` hexadecimal digits, which compress badly.
+    let payload = format!(
+        r#"(SELECT convert_to('{{"text":"' || left(string_agg(md5(n::text), ''), {size}) || '"}}', 'UTF8')
+            FROM generate_series(0, {size} / 32) n)"#
+    );
+
+    let batch = (100_000_000 / size.max(1) as u64).clamp(1, 10_000);
+    for first in (1..=events).step_by(batch as usize) {
         // The arguments are the consumer, the receiver's lease term (NULL skips that check), and the number of messages.
         // The arrays are ids, lanes, states, errors, topics, event types, aggregate types, aggregate ids, sequence numbers,
         // schema versions, content types, headers, payloads and digests.
@@ -182,10 +189,10 @@ pub(super) async fn enqueue(client: &Client, events: u64, aggregate: &str, state
             "SELECT postbox.queue_store('billing', NULL, count(*)::int, array_agg(gen_random_uuid()), array_agg(md5(id)::uuid),
                array_agg(state), array_agg(NULL::text), array_agg(name), array_agg(name), array_agg(name), array_agg(id),
                array_agg(n), array_agg(1), array_agg('application/json'::text), array_agg('{{}}'::json),
-               array_agg(repeat('x', {size})::bytea), NULL)
+               array_agg({payload}), NULL)
              FROM (SELECT n::bigint, {aggregate}::text AS id, {state}::text AS state, 'order'::text AS name
                FROM generate_series({first}, {}) n) events",
-            events.min(first + 9_999)
+            events.min(first + batch - 1)
         );
         client.batch_execute(&sql).await?;
     }

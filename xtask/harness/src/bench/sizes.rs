@@ -87,8 +87,10 @@ fn fill(site: &Site<'_>, events: u64, payload_bytes: usize) -> Result<String> {
     shell::output(relay)?;
 
     site.sql(
-        "UPDATE postbox.queue SET state = 'dead', attempts = 1, error = 'it failed' WHERE id <= 100;
-         UPDATE postbox.queue_lane SET state = 'blocked', due_at = 'infinity' WHERE head <= 100",
+        "UPDATE postbox.queue SET state = 'dead', attempts = 1, error = 'it failed'
+         WHERE id < (SELECT min(id) + 100 FROM postbox.queue);
+         UPDATE postbox.queue_lane SET state = 'blocked', due_at = 'infinity'
+         WHERE head < (SELECT min(id) + 100 FROM postbox.queue)",
     )?;
     site.sql("VACUUM ANALYZE")?;
 
