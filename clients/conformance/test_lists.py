@@ -116,6 +116,16 @@ def test_a_list_of_repeats_publishes_nothing_beside_first_deliveries(queue):
     assert sorted(row["aggregate_id"] for row in queue.db.outbox()) == ["after", "before"]
 
 
+def test_repeats_stay_in_one_list_although_their_aggregates_have_newer_events(queue):
+    queue.register(attempts_max=1)
+    repeats = [queue.add(name, followed_by=[[]], is_repeat=True) for name in "abc"]
+    queue.db.sql("UPDATE postbox.queue SET is_repeat = false WHERE id IN (2, 4, 6)")
+
+    worker = queue.worker(batch=None, list="with_transaction")
+    until("all events have been in a list", lambda: sum(map(len, lists(worker))) >= 6)
+    assert sorted(lists(worker)[0]) == sorted(repeats)
+
+
 def test_a_list_without_a_transaction_leaves_out_repeats(queue):
     queue.register(attempts_max=1)
     queue.add("repeat", "permanent", is_repeat=True, is_backfill=True)

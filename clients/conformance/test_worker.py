@@ -62,7 +62,7 @@ def test_payloads_of_any_size_reach_their_own_handlers_unchanged(queue, batch):
 
 
 @pytest.mark.postgres
-def test_a_handler_waits_while_its_large_payload_cannot_be_read(queue):
+def test_a_run_until_empty_waits_while_a_large_payload_cannot_be_read(queue):
     queue.register(attempts_max=1)
     queue.db.sql("CREATE SEQUENCE reads")
     [source] = queue.db.column("SELECT pg_get_functiondef('postbox.read_payloads'::regproc)")
@@ -71,7 +71,8 @@ def test_a_handler_waits_while_its_large_payload_cannot_be_read(queue):
 
     payload = random.Random(1).randbytes(10_000)
     queue.add("large", event_type="raw", content_type="image/png", payload=payload)
-    queue.worker()
+    assert queue.run_until_empty() in ({}, {"ok": None})
+    assert queue.left() == []
     assert [(one["binary"], one["attempts"]) for one in queue.applied(1)] == [(b64(payload), 0)]
     assert queue.db.column("SELECT last_value FROM reads") == [3]
 

@@ -200,18 +200,19 @@ fn rebuild_postgres_lanes_sql(schema: &str, heads: &str) -> Vec<String> {
          END"
     );
 
-    let lower_heads = format!(
-        "UPDATE {schema}.queue_lane
-         SET head = h.id, due_at = {due_at}
-         FROM ({heads}) h
-         WHERE queue_lane.consumer = h.consumer AND queue_lane.lane = h.lane"
+    // A lane whose head is too high is added again like a missing one.
+    let remove_lanes = format!(
+        "DELETE FROM {schema}.queue_lane
+         WHERE ctid = ANY (ARRAY(
+           SELECT (SELECT l.ctid FROM {schema}.queue_lane l WHERE l.consumer = h.consumer AND l.lane = h.lane)
+           FROM ({heads}) h))"
     );
     let add_lanes = format!(
         "INSERT INTO {schema}.queue_lane (consumer, lane, head, due_at)
          SELECT h.consumer, h.lane, h.id, {due_at}
          FROM ({heads}) h"
     );
-    vec![lower_heads, add_lanes]
+    vec![remove_lanes, add_lanes]
 }
 
 /// Only the lanes said which events a lease covers. So if a handler has committed, any event without a lane may be applied.

@@ -1,7 +1,7 @@
 //! Counts the queued events in each state, at a cost that does not grow with the backlog.
 //!
-//! The oldest events of each group are counted exactly, so the oldest time is exact too, and so is a state with few events. The
-//! counts of a larger group are estimated from a sample.
+//! The oldest events of each group are counted exactly, so the oldest time is exact too, and so is a group with few events. The
+//! count of a larger group is estimated from a sample. The groups in which a problem could hide are never estimated.
 
 use crate::database::events::{Group, Rows};
 use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
@@ -12,6 +12,8 @@ const ACTION: &str = "count the queued events";
 
 /// A group with more events is estimated.
 pub(super) const EXACT_MAX: u64 = 10_000;
+/// The stored states in which a few failing, late or stepped-aside events can stand among many harmless ones.
+const ALWAYS_EXACT: [&str; 3] = ["suspect", "skipped", "aside"];
 /// The size of PostgreSQL's sample. For a group that fills the table, the estimate is usually within ten percent.
 const SAMPLE_BYTES: u64 = 2 << 20;
 
@@ -51,27 +53,81 @@ impl Kind {
 impl Queue {
     /// The counts of all configured consumers.
     pub(super) async fn count_events(&self) -> Result<Vec<Count>, SourceError> {
-        let groups = Group::all(&self.consumers, &[]);
-        let mut counts = self.count_rows(&Rows::of(&self.oldest_sql(&groups, COLUMNS, EXACT_MAX + 1))).await?;
+        let groups = Group::all(&self.consumers, &["pending", "waiting", "retry", "dead", "early"].map(String::from));
+        let (exact, limited): (Vec<_>, Vec<_>) =
+            groups.iter().partition(|group| ALWAYS_EXACT.contains(&group.stored_state));
 
-        for group in groups {
-            let counted: u64 =
-                counts.iter().filter(|count| count.kind.group() == group).map(|count| count.events).sum();
-            if counted <= EXACT_MAX {
-                continue;
-            }
+        let mut counts = self.count_rows(&self.rows_in(&exact)).await?;
+        let mut oldest = self.count_rows(&Rows::of(&self.oldest_sql(&limited, COLUMNS, EXACT_MAX + 1))).await?;
 
-            for estimate in self.estimate(group).await? {
-                match counts.iter_mut().find(|count| count.kind == estimate.kind) {
-                    Some(count) => count.events = count.events.max(estimate.events),
-                    None => counts.push(estimate),
-                }
-            }
-            for count in counts.iter_mut().filter(|count| count.kind.group() == group) {
-                count.is_estimate = true;
-            }
+        for group in limited {
+            let own = Vec::from_iter(oldest.extract_if(.., |count| count.kind.group() == group));
+            counts.extend(if total(&own) > EXACT_MAX { self.estimate(group, own).await? } else { own });
         }
         Ok(counts)
+    }
+
+    /// Raises the counts of a large group's oldest events to those of the whole group.
+    async fn estimate(&self, group: Group<'_>, mut counts: Vec<Count>) -> Result<Vec<Count>, SourceError> {
+        for sampled in self.sample(group).await? {
+            match counts.iter_mut().find(|count| count.kind == sampled.kind) {
+                Some(count) => count.events = count.events.max(sampled.events),
+                None => counts.push(sampled),
+            }
+        }
+        for count in &mut counts {
+            count.is_estimate = true;
+        }
+
+        if group.stored_state != "new" {
+            return Ok(counts);
+        }
+
+        // Beside a backlog, usually only a few events wait or were deferred. A sample would miss those.
+        let mut held = self.count_rows(&Rows::of(&self.held_sql(group.consumer))).await?;
+        if total(&held) > EXACT_MAX {
+            return Ok(counts);
+        }
+
+        let events = total(&counts) - total(&held);
+        let oldest_at =
+            counts.iter().filter(|count| count.kind.state != "applied").filter_map(|count| count.oldest_at).min();
+        let kind = Kind { state: "pending".into(), ..counts.swap_remove(0).kind };
+
+        held.push(Count { kind, events, is_estimate: true, oldest_at });
+        Ok(held)
+    }
+
+    /// A subquery with the consumer's new events in the lanes that are not due.
+    fn held_sql(&self, consumer: &str) -> String {
+        let schema = &self.schema;
+        let events = match self.dialect {
+            // concat() and the offset leave the planner only the primary key.
+            Dialect::Postgres => format!(
+                "CROSS JOIN LATERAL (
+                   SELECT *
+                   FROM {schema}.queue
+                   WHERE consumer = l.consumer AND lane = l.lane AND concat(state) = 'new'
+                   OFFSET 0) e"
+            ),
+            Dialect::MySql => format!(
+                "STRAIGHT_JOIN {schema}.queue e FORCE INDEX (queue_state)
+                   ON e.consumer = l.consumer AND e.state = 'new' AND e.lane = l.lane"
+            ),
+        };
+
+        format!(
+            "(SELECT {COLUMNS}
+              FROM {schema}.queue_lane l{by_due}
+              {events}
+              WHERE l.consumer = {name} AND l.due_at > {now}
+              ORDER BY l.due_at
+              LIMIT {limit})",
+            by_due = self.dialect.force_index("queue_lane_due"),
+            name = self.dialect.literal(consumer),
+            now = self.now_sql(),
+            limit = EXACT_MAX + 1,
+        )
     }
 
     /// Those of the groups that have more than [`EXACT_MAX`] events.
@@ -95,7 +151,8 @@ impl Queue {
         Ok(groups.iter().copied().filter(is_large).collect())
     }
 
-    async fn estimate(&self, group: Group<'_>) -> Result<Vec<Count>, SourceError> {
+    /// The counts of a sample, scaled to the size of the group.
+    async fn sample(&self, group: Group<'_>) -> Result<Vec<Count>, SourceError> {
         let schema = &self.schema;
         let Rows { table, condition, .. } = self.rows_in(&[group]);
 
@@ -165,6 +222,10 @@ impl Queue {
         );
         self.query_by_index(ACTION, count_kinds).await?.iter().map(read_count).collect()
     }
+}
+
+fn total(counts: &[Count]) -> u64 {
+    counts.iter().map(|count| count.events).sum()
 }
 
 fn read_count(row: &Row) -> Result<Count, SourceError> {

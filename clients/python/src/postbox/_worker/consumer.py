@@ -42,6 +42,9 @@ def _key_and_class(
     if isinstance(event, str):
         return (event, schema_version), None
 
+    if not isinstance(event, type):
+        raise TypeError(f"{event!r} is no event type; hint: pass each class or name as an argument of its own")
+
     declared = declaration_of(event)
     codec_of(event)  # refuses a field's type now, instead of at the first event
     return (declared.event_type, declared.schema_version), event

@@ -178,9 +178,6 @@ class Dispatcher:
 
         began_at = monotonic()
         request = self._request(began_at)
-
-        # If the reply is lost, the next call returns its leases at once. A run until empty would end without them.
-        self._has_dropped |= request.leases_max > 0
         reply = await line.call(run.queue.dispatch(line.link.wire, request))
 
         self._answered_at = monotonic()

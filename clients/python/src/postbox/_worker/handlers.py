@@ -25,7 +25,10 @@ _CALLED_TWICE = (
     "a middleware called `call_next` twice, which would repeat the handler's writes; hint: let the error of the first "
     "call pass, and the consumer retries the event"
 )
-_LIST_IS_ALONE = "a handler that takes a list must be its consumer's only handler; hint: create a further consumer"
+_LIST_IS_ALONE = (
+    "a handler that takes a list must be its consumer's only handler; hint: name all types in one `on_batch`, or give "
+    "the other handler a consumer of its own"
+)
 _LIST_HAS_NO_MIDDLEWARE = (
     "middleware wraps the call for one event, so it cannot wrap a handler that takes a list; hint: move the "
     "middleware's code into that handler"

@@ -86,15 +86,23 @@ fn commands_are_flat(database: &Database) {
         assert!((1..=2 * short).contains(&long), "{name}: {short}, and then {long}");
     }
 
-    // The few dead events and the oldest event's age stay exact.
+    // The few dead and waiting events and the oldest event's age stay exact, although that event waits.
+    database.sql(&format!("UPDATE postbox.queue_lane SET due_at = '9999-12-31' WHERE head IN (1, 2, {LONG})"));
     let status = folder.run(&["status", "--json"]).stdout.parse::<serde_json::Value>().unwrap();
     let billing = status.as_array().unwrap().last().unwrap();
     let pending = billing["pending"].as_u64().unwrap();
 
     assert!((LONG * 3 / 4..=LONG * 5 / 4).contains(&pending), "{billing}");
-    assert_eq!([&billing["dead"], &billing["estimated"]], [&json!(DEAD), &json!(["pending"])]);
+    assert_eq!(json!([billing["dead"], billing["waiting"], billing["estimated"]]), json!([DEAD, 3, ["pending"]]));
     assert!(billing["lag_s"].as_f64() >= Some(86_400.0), "{billing}");
     assert!(folder.run(&["status"]).stdout.contains(&format!("about {pending}")));
+
+    // One failing event is found among the many that failed lists have left to run alone.
+    database.sql(&format!(
+        "UPDATE postbox.queue SET state = 'suspect' WHERE id <= {SHORT};
+         UPDATE postbox.queue SET retry_at = received_at WHERE id = {SHORT}"
+    ));
+    assert!(folder.run(&["check"]).stdout.contains("failing events: 1\n"));
 
     // The hint of `check` holds: only `repair` finds the damage among the newest events.
     database.sql(&format!("DELETE FROM postbox.queue_lane WHERE head = {LONG}"));

@@ -185,6 +185,7 @@ BEGIN
           WHERE s.consumer = who
             AND (
               s.state <> 'open'
+              OR s.worker = caller  -- it has lost the reply with this lease, which its next heartbeat returns
               OR s.outcome IS NOT NULL
               OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
             )

@@ -36,9 +36,9 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE event_id, event_bytes, first_id, last_id bigint;
   DECLARE event_state varbinary(9);
-  DECLARE is_passed boolean;
+  DECLARE is_passed, repeats, first_repeats boolean;
   DECLARE run CURSOR FOR
-    SELECT e.id, e.state, coalesce(length(e.payload), 0),
+    SELECT e.id, e.state, e.is_repeat, coalesce(length(e.payload), 0),
       types IS NOT NULL AND e.state <> 'dead' AND length(e.event_type) > 0
         AND NOT json_contains(types, json_quote(e.event_type))
     FROM {schema}.queue e FORCE INDEX (PRIMARY)
@@ -54,15 +54,17 @@ BEGIN
 
   OPEN run;
   events: WHILE room > 0 DO
-    FETCH run INTO event_id, event_state, event_bytes, is_passed;
+    FETCH run INTO event_id, event_state, repeats, event_bytes, is_passed;
 
-    IF event_state IS NULL OR event_state = 'dead' OR is_passed THEN
+    -- A worker ends a list wherever repeats and first deliveries meet, so a lane adds only one kind to a lease.
+    IF event_state IS NULL OR event_state = 'dead' OR is_passed OR repeats <> first_repeats THEN
       LEAVE events;
     ELSEIF size > 0 AND (event_state = 'suspect' OR bytes + event_bytes > 16777216) THEN
       -- A suspect event runs alone, and only a lease's first event may take the payloads beyond 16 MiB.
       SET room = 0;
     ELSE
       SET first_id = coalesce(first_id, event_id),
+        first_repeats = repeats,
         last_id = event_id,
         size = size + 1,
         bytes = bytes + event_bytes,

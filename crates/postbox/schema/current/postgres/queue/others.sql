@@ -5,7 +5,7 @@
 --
 -- A lane that changes is due from the time of that change, so the remembered lanes stay as they were. The last five seconds are
 -- left out, because their transactions may not have committed yet. For a slower transaction, the search starts over each minute.
--- It also starts over when the workers or their types change.
+-- It also starts over when the workers or their types change, and after a pause, which gives its leases their old times back.
 CREATE FUNCTION {schema}.queue_skip_others(consumer text, worker uuid)
 RETURNS timestamptz
 LANGUAGE plpgsql
@@ -20,7 +20,8 @@ DECLARE
 BEGIN
   SELECT w.ctid, w.refused, w.skips_until, w.skips_key,
     CASE WHEN c.event_types IS NOT NULL THEN w.event_types::jsonb END AS types,
-    (SELECT sum(hashtext(concat(date_trunc('minute', now()), c.revision, o.id, o.event_types, o.refused)))
+    (SELECT sum(hashtext(concat(
+       date_trunc('minute', now()), c.revision, c.handler_paused_until > now(), o.id, o.event_types, o.refused)))
      FROM {schema}.queue_worker o
      WHERE o.consumer = consumer AND o.seen_at > now() - interval '15 s'
        AND (o.event_types, o.refused) IS DISTINCT FROM (w.event_types, w.refused)) AS key

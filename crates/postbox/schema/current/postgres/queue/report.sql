@@ -139,6 +139,12 @@ BEGIN
       CROSS JOIN {schema}.queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
       WHERE w.consumer = consumer AND w.id = worker::uuid);
 
+    -- The worker has lost the reply with these leases. Its next heartbeat returns them.
+    drained := drained AND NOT EXISTS (
+      SELECT
+      FROM {schema}.queue_lease s
+      WHERE s.consumer = consumer AND s.worker = worker::uuid);
+
     -- What has arrived is applied first, unless the obstacle keeps the workers from it.
     drained := drained OR obstacle IS NOT NULL AND (
       SELECT c.may_replace IS NOT NULL OR {schema}.queue_is_copy()

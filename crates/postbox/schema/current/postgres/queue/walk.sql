@@ -105,8 +105,10 @@ BEGIN
             OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
           EXIT WHEN is_passed;
 
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone. Repeats
-          -- do not share a transaction with first deliveries.
+          -- Repeats do not share a transaction with first deliveries, so the lease goes on with the next lane.
+          EXIT WHEN this.lane = lanes[runs] AND event.is_repeat <> repeats;
+
+          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
           is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
           IF is_last OR runs > 0 AND (event.state = 'suspect' OR event.is_repeat <> repeats) THEN
             is_unused := this.lane IS DISTINCT FROM lanes[runs];

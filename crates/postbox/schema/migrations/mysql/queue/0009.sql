@@ -33,7 +33,10 @@ ALTER TABLE {schema}.queue
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN aggregate_lane binary(16),
-  ADD COLUMN reason         varbinary(32),
+  ADD COLUMN reason         varbinary(32);
+
+-- Together with the columns, this key would make the server copy the table.
+ALTER TABLE {schema}.queue
   ADD KEY queue_arrival (consumer, state, received_at, id);
 
 ALTER TABLE {schema}.queue_lane
@@ -84,17 +87,17 @@ DELIMITER ;;
 -- install: queue_advance ef61c063f1fea84c
 -- install: queue_apply e109e3c1ce3314aa
 -- install: queue_close d3651f32f45c47ed
--- install: queue_lease_lane fb3a213bfe1ef2af
+-- install: queue_lease_lane 17b1d789826e6a42
 -- install: queue_lease_run 8fea1b8094ee415b
 -- install: queue_prepare_worker cf3ed0599b1d340d
--- install: queue_skip_others 89a991bfeae41a37
+-- install: queue_skip_others ab14cb305845c1eb
 -- install: queue_heartbeat aab43bdd69d2826a
 -- install: queue_lease_due fd1918d29bb872f8
 -- install: is_drained 569ed8b1c52f1d8c
 -- install: subscribe f94af66d89aa76fd
 -- install: queue_check_option d32f75f7c4620254
 -- install: declare_consumer 9ec9364d6448680c
--- install: dispatch_leases ff57c8710c7a0fa7
+-- install: dispatch_leases e271952854111ee5
 -- install: fail_lease cd36d9a9d430716d
 -- install: queue_resolve 5dba0d7082d3b722
 -- install: queue_wants_all 49078fccaf8f4025

@@ -160,7 +160,7 @@ DROP FUNCTION IF EXISTS {schema}.queue_resting;
 -- install: queue_inline_max 64837a0dde63dfad
 -- install: queue_payload_key 87078147a190a668
 -- install: read_payloads 769b43a4c66880e7
--- install: queue_walk_lanes cb740c3e135ebead
+-- install: queue_walk_lanes 51c7261d91c334da
 -- install: join_queue c74d2b17d13e5e9e
 -- install: queue_begin_inheritance b5b9f68744904cf0
 -- install: queue_inherit_events e330769e49dc105b
@@ -190,14 +190,14 @@ DROP FUNCTION IF EXISTS {schema}.queue_resting;
 -- install: queue_lease_heads 9ff0e470d25bd0f8
 -- install: queue_prepare_worker df182ede542b3152
 -- install: queue_lease_due 3279de611b87208a
--- install: queue_skip_others 6432e81ef280ffdb
+-- install: queue_skip_others c3234c97d11069ff
 -- install: queue_heartbeat 0cbcbbe514ded6e9
 -- install: queue_serve 15cd16aea5f548d9
 -- install: is_drained 26ef18012faa940b
 -- install: subscribe 050593f9c3169b18
 -- install: queue_check_option 6935cdcdee42cfd2
 -- install: declare_consumer 59a4f73389147a08
--- install: dispatch_leases 5c3a93d61622b4df
+-- install: dispatch_leases 12f1f22bb620aa74
 -- install: queue_predict_death 0cd5a68f991afa2c
 -- install: fail_lease c402f5d1ab0d2643
 -- install: queue_resolve 4b3a5b4bee07179c
