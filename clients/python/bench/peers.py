@@ -4,7 +4,6 @@ Each peer fills its own queue, may hold 200 jobs at once, and runs on uvloop. It
 insert in transactions of their own. The peer has further connections for its queue.
 """
 
-import asyncio
 import json
 from collections.abc import Iterator
 from itertools import batched
@@ -14,7 +13,6 @@ import asyncpg
 import pgqueuer
 import procrastinate
 import uvloop
-from psycopg_pool import AsyncConnectionPool
 
 from measure import CONNECTIONS, INSERT_NUMBERED, Round, asyncpg_pool, main
 
@@ -76,32 +74,4 @@ async def run_procrastinate(measured: Round) -> None:
         await app.run_worker_async(concurrency=JOBS_HELD_MAX, wait=False, delete_jobs="successful")
 
 
-async def run_oban(measured: Round) -> None:
-    # Its dependencies are installed only for this mode.
-    import oban
-    import oban.schema
-
-    has_ended = asyncio.Event()
-
-    # Oban has parsed the payload.
-    @oban.worker(queue="default")
-    class Bill:
-        async def process(self, job: oban.Job) -> None:
-            measured.note_call()
-            await insert(measured, pool, job.id)
-
-    new_job = Bill.new  # type: ignore[attr-defined]  # the decorator adds this method
-    own_pool = AsyncConnectionPool(measured.url, max_size=CONNECTIONS, open=False)
-    async with own_pool, asyncpg_pool(measured.url, CONNECTIONS) as pool:
-        await oban.schema.install(own_pool)
-        queue = oban.Oban(pool=own_pool, queues={"default": JOBS_HELD_MAX})
-        for size in portions(measured):
-            await queue.enqueue_many([new_job(measured.new_document()) for _ in range(size)])
-        await pool.execute("ANALYZE")
-
-        measured.stop = has_ended.set
-        async with queue:
-            await has_ended.wait()
-
-
-main({"pgqueuer": run_pgqueuer, "procrastinate": run_procrastinate, "oban": run_oban}, uvloop.run)
+main({"pgqueuer": run_pgqueuer, "procrastinate": run_procrastinate}, uvloop.run)

@@ -2236,7 +2236,10 @@ ALTER TABLE `postbox`.queue
   ADD COLUMN is_backfill    boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN is_repeat      boolean NOT NULL DEFAULT FALSE,
   ADD COLUMN aggregate_lane binary(16),
-  ADD COLUMN reason         varbinary(32),
+  ADD COLUMN reason         varbinary(32);
+
+-- Together with the columns, this key would make the server copy the table.
+ALTER TABLE `postbox`.queue
   ADD KEY queue_arrival (consumer, state, received_at, id);
 
 ALTER TABLE `postbox`.queue_lane
@@ -3137,9 +3140,9 @@ MODIFIES SQL DATA
 BEGIN
   DECLARE event_id, event_bytes, first_id, last_id bigint;
   DECLARE event_state varbinary(9);
-  DECLARE is_passed boolean;
+  DECLARE is_passed, repeats, first_repeats boolean;
   DECLARE run CURSOR FOR
-    SELECT e.id, e.state, coalesce(length(e.payload), 0),
+    SELECT e.id, e.state, e.is_repeat, coalesce(length(e.payload), 0),
       types IS NOT NULL AND e.state <> 'dead' AND length(e.event_type) > 0
         AND NOT json_contains(types, json_quote(e.event_type))
     FROM `postbox`.queue e FORCE INDEX (PRIMARY)
@@ -3155,15 +3158,17 @@ BEGIN
 
   OPEN run;
   events: WHILE room > 0 DO
-    FETCH run INTO event_id, event_state, event_bytes, is_passed;
+    FETCH run INTO event_id, event_state, repeats, event_bytes, is_passed;
 
-    IF event_state IS NULL OR event_state = 'dead' OR is_passed THEN
+    -- A worker ends a list wherever repeats and first deliveries meet, so a lane adds only one kind to a lease.
+    IF event_state IS NULL OR event_state = 'dead' OR is_passed OR repeats <> first_repeats THEN
       LEAVE events;
     ELSEIF size > 0 AND (event_state = 'suspect' OR bytes + event_bytes > 16777216) THEN
       -- A suspect event runs alone, and only a lease's first event may take the payloads beyond 16 MiB.
       SET room = 0;
     ELSE
       SET first_id = coalesce(first_id, event_id),
+        first_repeats = repeats,
         last_id = event_id,
         size = size + 1,
         bytes = bytes + event_bytes,
@@ -3309,7 +3314,8 @@ BEGIN
 
   -- The key is null in the usual case, in which all workers have the same handlers.
   SELECT IF(c.event_types IS NULL, NULL, w.event_types), w.refused, w.skips_until, w.skips_key, (
-    SELECT sum(crc32(concat_ws(' ', to_seconds(horizon) DIV 60, c.revision, hex(o.id), o.event_types, o.refused)))
+    SELECT sum(crc32(concat_ws(' ',
+      to_seconds(horizon) DIV 60, c.revision, c.handler_paused_until > utc_timestamp(6), hex(o.id), o.event_types, o.refused)))
     FROM `postbox`.queue_worker o
     WHERE o.consumer = who AND o.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND AND w.revision = c.revision
       AND NOT (CAST(o.event_types AS BINARY) <=> w.event_types AND CAST(o.refused AS BINARY) <=> w.refused))
@@ -3820,6 +3826,7 @@ BEGIN
           WHERE s.consumer = who
             AND (
               s.state <> 'open'
+              OR s.worker = caller  -- it has lost the reply with this lease, which its next heartbeat returns
               OR s.outcome IS NOT NULL
               OR s.is_overdue AND s.started_by IS NULL AND s.expires_at > utc_timestamp(6)
             )
@@ -4965,5 +4972,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, 'ed3d76ebd094b3d6', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, 'c61e879364472283', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

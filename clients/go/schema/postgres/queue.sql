@@ -2946,8 +2946,10 @@ BEGIN
             OR refused @> to_jsonb(event.schema_version || ' ' || event.event_type);
           EXIT WHEN is_passed;
 
-          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone. Repeats
-          -- do not share a transaction with first deliveries.
+          -- Repeats do not share a transaction with first deliveries, so the lease goes on with the next lane.
+          EXIT WHEN this.lane = lanes[runs] AND event.is_repeat <> repeats;
+
+          -- The reply ends before its payloads exceed 16 MiB. A lease ends before a suspect event, which runs alone.
           is_last := bytes > 0 AND bytes + coalesce(octet_length(event.payload), 0) > 16777216;
           IF is_last OR runs > 0 AND (event.state = 'suspect' OR event.is_repeat <> repeats) THEN
             is_unused := this.lane IS DISTINCT FROM lanes[runs];
@@ -4603,7 +4605,8 @@ DECLARE
 BEGIN
   SELECT w.ctid, w.refused, w.skips_until, w.skips_key,
     CASE WHEN c.event_types IS NOT NULL THEN w.event_types::jsonb END AS types,
-    (SELECT sum(hashtext(concat(date_trunc('minute', now()), c.revision, o.id, o.event_types, o.refused)))
+    (SELECT sum(hashtext(concat(
+       date_trunc('minute', now()), c.revision, c.handler_paused_until > now(), o.id, o.event_types, o.refused)))
      FROM "postbox".queue_worker o
      WHERE o.consumer = consumer AND o.seen_at > now() - interval '15 s'
        AND (o.event_types, o.refused) IS DISTINCT FROM (w.event_types, w.refused)) AS key
@@ -5129,6 +5132,12 @@ BEGIN
       JOIN "postbox".queue_consumer c ON c.consumer = w.consumer AND NOT c.is_paused AND paused IS NULL
       CROSS JOIN "postbox".queue_returning(w.consumer, w.event_types::jsonb, w.started_at)
       WHERE w.consumer = consumer AND w.id = worker::uuid);
+
+    -- The worker has lost the reply with these leases. Its next heartbeat returns them.
+    drained := drained AND NOT EXISTS (
+      SELECT
+      FROM "postbox".queue_lease s
+      WHERE s.consumer = consumer AND s.worker = worker::uuid);
 
     -- What has arrived is applied first, unless the obstacle keeps the workers from it.
     drained := drained OR obstacle IS NOT NULL AND (
@@ -6230,7 +6239,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, 'da5aed615f7eb2ab', 10);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '5696b09912a7883a', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

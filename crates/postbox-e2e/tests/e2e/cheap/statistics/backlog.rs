@@ -107,7 +107,8 @@ fn commands_are_flat(database: &Database) {
     // The hint of `check` holds: only `repair` finds the damage among the newest events.
     database.sql(&format!("DELETE FROM postbox.queue_lane WHERE head = {LONG}"));
     assert!(folder.run(&["check"]).stdout.contains("`postbox repair` examines all"));
-    assert!(folder.ok(&["repair", "--yes"]).stdout.contains("rebuilt its lanes"));
+    folder.ok(&["repair", "--yes"]);
+    assert_eq!(database.count(&format!("queue_lane WHERE head = {LONG}")), 1);
 
     database.sql("DELETE FROM postbox.queue_lane WHERE head = 1");
     assert!(folder.run(&["check"]).stdout.contains("has events outside its lanes"));
