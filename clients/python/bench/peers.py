@@ -5,7 +5,8 @@ insert in transactions of their own. The peer has further connections for its qu
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager
 from itertools import batched
 from typing import Any
 
@@ -19,11 +20,25 @@ from measure import CONNECTIONS, INSERT_NUMBERED, Round, asyncpg_pool, main
 JOBS_HELD_MAX = 200
 # Keeps a statement small enough, even with large payloads.
 JOBS_PER_INSERT = 100
+# Holds the running peer's tables.
+SCHEMA = "peer"
 
 
 def portions(measured: Round) -> Iterator[int]:
     """The number of jobs for each statement that fills a queue."""
     return map(len, batched(range(measured.events), JOBS_PER_INSERT, strict=False))
+
+
+@asynccontextmanager
+async def own_schema(url: str) -> AsyncIterator[Any]:
+    """Yields a connection whose search path is a new schema, and drops that schema afterwards."""
+    connection = await asyncpg.connect(url, server_settings={"search_path": SCHEMA})
+    await connection.execute(f"CREATE SCHEMA {SCHEMA}")
+    try:
+        yield connection
+    finally:
+        await connection.execute(f"DROP SCHEMA {SCHEMA} CASCADE")
+        await connection.close()
 
 
 async def insert(measured: Round, pool: Any, job_id: object) -> None:
@@ -34,30 +49,30 @@ async def insert(measured: Round, pool: Any, job_id: object) -> None:
 
 
 async def run_pgqueuer(measured: Round) -> None:
-    connection = await asyncpg.connect(measured.url)
-    queries = pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection))
-    await queries.install()
+    async with own_schema(measured.url) as connection, asyncpg_pool(measured.url, CONNECTIONS) as pool:
+        queries = pgqueuer.Queries(pgqueuer.AsyncpgDriver(connection))
+        await queries.install()
 
-    for size in portions(measured):
-        await queries.enqueue(["order"] * size, [measured.new_payload() for _ in range(size)], [0] * size)
-    await connection.execute("ANALYZE")
+        for size in portions(measured):
+            await queries.enqueue(["order"] * size, [measured.new_payload() for _ in range(size)], [0] * size)
+        await connection.execute("ANALYZE")
 
-    manager = pgqueuer.QueueManager(queries)
+        manager = pgqueuer.QueueManager(queries)
 
-    @manager.entrypoint("order")
-    async def bill(job: pgqueuer.Job) -> None:
-        measured.note_call()
-        json.loads(job.payload or b"")
-        await insert(measured, pool, job.id)
+        @manager.entrypoint("order")
+        async def bill(job: pgqueuer.Job) -> None:
+            measured.note_call()
+            json.loads(job.payload or b"")
+            await insert(measured, pool, job.id)
 
-    measured.stop = manager.shutdown.set
-    async with asyncpg_pool(measured.url, CONNECTIONS) as pool:
+        measured.stop = manager.shutdown.set
         await manager.run(batch_size=JOBS_HELD_MAX // 2, max_concurrent_tasks=JOBS_HELD_MAX)
-    await connection.close()
 
 
 async def run_procrastinate(measured: Round) -> None:
-    app = procrastinate.App(connector=procrastinate.PsycopgConnector(conninfo=measured.url, max_size=CONNECTIONS))
+    options = {"options": f"-c search_path={SCHEMA}"}
+    connector = procrastinate.PsycopgConnector(conninfo=measured.url, max_size=CONNECTIONS, kwargs=options)
+    app = procrastinate.App(connector=connector)
 
     # Procrastinate has parsed the payload.
     @app.task(name="order", pass_context=True)
@@ -65,7 +80,7 @@ async def run_procrastinate(measured: Round) -> None:
         measured.note_call()
         await insert(measured, pool, context.job.id)
 
-    async with app.open_async(), asyncpg_pool(measured.url, CONNECTIONS) as pool:
+    async with own_schema(measured.url), app.open_async(), asyncpg_pool(measured.url, CONNECTIONS) as pool:
         await app.schema_manager.apply_schema_async()
         for size in portions(measured):
             await bill.batch_defer_async(*(measured.new_document() for _ in range(size)))
