@@ -7,8 +7,10 @@ import static testkit.TestDatabase.JDBC;
 import static testkit.TestDatabase.POOL;
 import static testkit.TestDatabase.column;
 
+import java.sql.Connection;
 import java.util.List;
 import java.util.UUID;
+import java.util.concurrent.CopyOnWriteArrayList;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.springframework.beans.factory.annotation.Autowired;
@@ -23,6 +25,7 @@ import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.support.TransactionTemplate;
 import postbox.Event;
 import postbox.Message;
+import postbox.Middleware;
 import postbox.TestRelay;
 import postbox.spring.PostboxAutoConfiguration;
 import postbox.spring.PostboxConsumer;
@@ -122,6 +125,21 @@ class PostboxConsumerTest {
     }
 
     @Test
+    void aMiddlewareBeanSeesHandlersOfBothKinds() {
+        TestDatabase.register(name);
+        TestDatabase.enqueue(name, "order.placed", "{}");
+        TestDatabase.enqueue(name, "order.paid", "{}");
+
+        application(Billing.class, Receipts.class, Recorder.class)
+            .withPropertyValues("postbox.worker.enabled=false")
+            .run(context -> {
+                context.getBean(PostboxWorkers.class).runUntilEmpty(name);
+                assertThat(context.getBean(Recorder.class).seen)
+                    .containsExactlyInAnyOrder("order.placed with a transaction", "order.paid without");
+            });
+    }
+
+    @Test
     void anUnclearConsumerFailsTheStart() {
         assertRefused("it has no consumer", Nameless.class);
         assertRefused("already names the consumer", NamedTwice.class);
@@ -162,6 +180,28 @@ class PostboxConsumerTest {
             var separate = new TransactionTemplate(manager);
             separate.setPropagationBehavior(TransactionDefinition.PROPAGATION_REQUIRES_NEW);
             separate.executeWithoutResult(_ -> JDBC.sql("INSERT INTO invoices VALUES (2, 1)").update());
+        }
+    }
+
+    @PostboxConsumer("${consumer}")
+    static class Receipts {
+        @PostboxHandler(type = "order.paid", withoutTransaction = true)
+        public void mail(Message message) {}
+    }
+
+    static class Recorder implements Middleware {
+        final List<String> seen = new CopyOnWriteArrayList<>();
+
+        @Override
+        public void around(Connection tx, Message message, Next next) throws Exception {
+            seen.add(message.eventType() + " with a transaction");
+            next.run();
+        }
+
+        @Override
+        public void aroundWithoutTransaction(Message message, Next next) throws Exception {
+            seen.add(message.eventType() + " without");
+            next.run();
         }
     }
 

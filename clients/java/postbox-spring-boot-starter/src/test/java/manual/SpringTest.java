@@ -26,11 +26,13 @@ import org.springframework.jdbc.core.simple.JdbcClient;
 import org.springframework.test.annotation.DirtiesContext;
 import org.springframework.test.context.DynamicPropertyRegistry;
 import org.springframework.test.context.DynamicPropertySource;
+import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.annotation.Transactional;
 import postbox.Correlation;
 import postbox.Event;
 import postbox.Message;
 import postbox.PauseConsumerException;
+import postbox.Schedule;
 import postbox.TestRelay;
 import postbox.spring.PostboxTemplate;
 import postbox.spring.PostboxTestTemplate;
@@ -88,6 +90,26 @@ class SpringTest {
 
         relay.drain();
         assertThat(invoices.existsById(42L)).isTrue();
+    }
+
+    @Test
+    @Transactional
+    void aScheduleIsStoredInTheCurrentTransaction() {
+        var zones = jdbc.sql("SELECT zone FROM postbox.schedule").query(String.class);
+
+        postbox.storeSchedule(Schedule.of("nightly-report", "0 3 * * *", "report.due").withZone("Europe/Berlin"));
+        assertThat(zones.list()).containsExactly("Europe/Berlin");
+
+        postbox.removeSchedule("nightly-report");
+        assertThat(zones.list()).isEmpty();
+    }
+
+    @Test
+    void aScheduleNeedsATransaction() {
+        Schedule schedule = Schedule.of("nightly-report", "0 3 * * *", "report.due");
+
+        assertThatThrownBy(() -> postbox.storeSchedule(schedule)).isInstanceOf(IllegalTransactionStateException.class);
+        assertThatThrownBy(() -> postbox.removeSchedule("any")).isInstanceOf(IllegalTransactionStateException.class);
     }
 
     @Test

@@ -148,11 +148,15 @@ final class Attempt {
         return Optional.of(new LeaseFailure(LeaseFailure.Kind.NOT_BEGUN, failure, ""));
     }
 
-    /** The note may be null. */
-    void logFailure(Throwable error, String note, boolean isDead) {
-        String batch = lease.messages().size() > 1 ? " in a batch of " + lease.messages().size() : "";
+    /** A failed batch is only a warning, because its events run again alone. The note may be null. */
+    void logFailure(LeaseFailure failed, String note, boolean isDead) {
+        boolean isBatch = lease.messages().size() > 1;
+        boolean isError = isDead || failed.isHandlerFailure() && !isBatch;
+        Level level = isError ? Level.ERROR : Level.WARNING;
+
+        String batch = isBatch ? " in a batch of " + lease.messages().size() : "";
         String problem = "the handler failed" + batch + (note == null ? "" : ": " + note);
-        worker.failureLog.add(current, problem, error, isDead);
+        worker.failureLog.add(level, current, problem, failed.error(), isDead);
     }
 
     /** The cause may be null. */

@@ -16,6 +16,11 @@ sealed interface Dialect permits MySqlDialect, PostgresDialect, SqliteDialect {
 
     long nextSeq(Connection tx, String aggregateType, String aggregateId) throws SQLException;
 
+    /** The row is the schedule's event, with its payload serialized. */
+    void storeSchedule(Connection tx, Schedule schedule, OutboxRow row) throws SQLException;
+
+    void removeSchedule(Connection tx, String name) throws SQLException;
+
     /** Whether the error means that a schema, table or function is missing. */
     boolean isMissingObject(SQLException error);
 

@@ -1,33 +1,29 @@
 package postbox;
 
-import java.io.PrintWriter;
-import java.io.StringWriter;
 import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.function.LongSupplier;
 import java.util.regex.Pattern;
-import java.util.stream.Collectors;
 import postbox.internal.Throwables;
 
 /**
- * Logs the handlers' failures, and summarizes repeats.
+ * Logs the handlers' failures, and summarizes repeats. Each line carries an exception, for error trackers.
  *
- * <p>Failures are similar if they share the event type, the error's class, the outcome, and the message apart from
- * words with digits. The first three in a minute are logged, and one line counts the rest when the minute or the worker
- * ends.
+ * <p>Failures are similar if they share the event type, the error's class, the level, the outcome, and the message
+ * apart from words with digits. The first three in a minute are logged, and one line counts the rest when the minute or
+ * the worker ends.
  */
 final class FailureLog {
     private static final Duration WINDOW = Duration.ofMinutes(1);
     private static final int LOGGED_MAX = 3;
-    /** From this many groups on, new ones ignore the message. From twice as many, they differ only in the outcome. */
+    /** From this many groups on, new ones ignore the message. From twice as many, they ignore the types too. */
     private static final int GROUPS_MAX = 50;
     private static final int TEXT_CHARS_MAX = 1_000;
     private static final Pattern WORD_WITH_DIGIT = Pattern.compile("(?<!\\S)\\S*\\d\\S*");
     private static final Pattern CONTROL =
         Pattern.compile("[\\p{Cc}\\p{Zl}\\p{Zp}\\x{202a}-\\x{202e}\\x{2066}-\\x{2069}]");
-    private static final Pattern FRAME_OR_CAUSE = Pattern.compile("\\t+at .*|\\t*(Caused by|Suppressed): .*");
 
     private final String consumer;
     private final String hint;
@@ -43,7 +39,7 @@ final class FailureLog {
         hint = "hint: fix the cause, and run `postbox events retry --consumer " + name + "`";
     }
 
-    synchronized void add(Message event, String problem, Throwable error, boolean isDead) {
+    synchronized void add(Level level, Message event, String problem, Throwable error, boolean isDead) {
         tick();
         if (groups.isEmpty()) {
             beganAt = nanoTime.getAsLong();
@@ -53,9 +49,9 @@ final class FailureLog {
         String text = oneLine(problem + ": " + Throwables.describe(error).lines().findFirst().orElse(""));
         String eventType = oneLine(event.eventType());
         String pattern = WORD_WITH_DIGIT.matcher(text).replaceAll("");
-        Key key = bounded(new Key(isDead, eventType, error.getClass().getName(), pattern));
+        Key key = bounded(new Key(level, isDead, eventType, error.getClass().getName(), pattern));
         long count = groups.containsKey(key) ? groups.get(key).count() + 1 : 1;
-        groups.put(key, new Group(count, text));
+        groups.put(key, new Group(count, text, error));
         if (count > LOGGED_MAX) {
             return;
         }
@@ -63,8 +59,7 @@ final class FailureLog {
         String aggregate = oneLine(event.aggregateType() + "/" + event.aggregateId());
         String line = "event %s, type %s, aggregate %s, attempt %s: %s"
             .formatted(event.eventId(), eventType, aggregate, event.attempts() + 1, text);
-        Throwable withStack = count == 1 ? Throwables.printable(error) : null;
-        write(isDead, isDead ? line + "; the event is dead; " + hint : line, withStack);
+        write(level, isDead ? line + "; the event is dead; " + hint : line, error);
     }
 
     /** Writes the counts if the minute has ended. */
@@ -79,7 +74,7 @@ final class FailureLog {
             if (group.count() > LOGGED_MAX) {
                 String line = "type %s: %s more failures within a minute, the last with: %s"
                     .formatted(key.eventType(), group.count() - LOGGED_MAX, group.lastText());
-                write(key.isDead(), key.isDead() ? line + "; their events are dead; " + hint : line, null);
+                write(key.level(), key.isDead() ? line + "; their events are dead; " + hint : line, group.lastError());
             }
         });
         groups.clear();
@@ -90,28 +85,30 @@ final class FailureLog {
             return exact;
         }
 
-        Key wider = new Key(exact.isDead(), exact.eventType(), exact.errorClass(), "");
+        Key wider = new Key(exact.level(), exact.isDead(), exact.eventType(), exact.errorClass(), "");
         boolean fits = groups.size() < 2 * GROUPS_MAX || groups.containsKey(wider);
-        return fits ? wider : new Key(exact.isDead(), "*", "", "");
+        return fits ? wider : new Key(exact.level(), exact.isDead(), "*", "", "");
     }
 
-    /** The error may be null. */
-    private void write(boolean isDead, String text, Throwable error) {
-        Level level = isDead ? Level.ERROR : Level.WARNING;
-        String line = "consumer " + consumer + ", " + text;
-        if (error == null || !CONTROL.matcher(Throwables.describe(error)).find()) {
-            Worker.LOG.log(level, line, error);
-            return;
-        }
+    private void write(Level level, String text, Throwable error) {
+        Throwable printable = Throwables.printable(error);
+        boolean isPlain = !CONTROL.matcher(Throwables.describe(printable)).find();
+        Worker.LOG.log(level, "consumer " + consumer + ", " + text, isPlain ? printable : shortened(printable));
+    }
 
-        // A logger would print the whole message. With an indent, no further line looks like a record.
-        StringWriter stack = new StringWriter();
-        error.printStackTrace(new PrintWriter(stack));
-        String frames = stack.toString().lines()
-            .filter(FRAME_OR_CAUSE.asMatchPredicate())
-            .map(frame -> "\n\t" + oneLine(frame.strip()))
-            .collect(Collectors.joining());
-        Worker.LOG.log(level, line + frames);
+    /** Copies the frames and the causes. A logger would print a message's further lines, which may quote a row. */
+    private static Throwable shortened(Throwable error) {
+        Throwable copy = null;
+        for (Throwable cause : Throwables.causes(error).reversed()) {
+            String text = Throwables.read(cause::toString, cause.getClass().getName());
+            copy = new Shortened(oneLine(text.lines().findFirst().orElse("")), copy);
+            copy.setStackTrace(Throwables.frames(cause).toArray(StackTraceElement[]::new));
+
+            for (Throwable suppressed : cause.getSuppressed()) {
+                copy.addSuppressed(shortened(suppressed));
+            }
+        }
+        return copy;
     }
 
     /** Shortens a user's text, and keeps it from starting a log line of its own. */
@@ -119,7 +116,16 @@ final class FailureLog {
         return CONTROL.matcher(text.substring(0, Math.min(text.length(), TEXT_CHARS_MAX))).replaceAll(" ");
     }
 
-    private record Key(boolean isDead, String eventType, String errorClass, String pattern) {}
+    private record Key(Level level, boolean isDead, String eventType, String errorClass, String pattern) {}
 
-    private record Group(long count, String lastText) {}
+    private record Group(long count, String lastText, Throwable lastError) {}
+
+    /** Stands in for an exception, with its class and the first line of its message. */
+    private static final class Shortened extends Exception {
+        private static final long serialVersionUID = 1L;
+
+        private Shortened(String message, Throwable cause) {
+            super(message, cause);
+        }
+    }
 }

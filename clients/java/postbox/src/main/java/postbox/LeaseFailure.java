@@ -40,11 +40,15 @@ record LeaseFailure(Kind kind, Throwable error, String eventId) {
      */
     String reason() {
         boolean isBug = error instanceof RuntimeException || error instanceof Error || error instanceof SQLException;
-        boolean isRoutine = isDelayed() || kind == Kind.UNHANDLED || kind == Kind.NOT_BEGUN;
-        String frames = isBug && !isRoutine ? frames() : "";
+        String frames = isBug && isHandlerFailure() ? frames() : "";
 
         String message = kind == Kind.PAUSE ? pauseReason() : Throwables.describe(error);
         return message.substring(0, Math.min(message.length(), REASON_CHARS_MAX - frames.length())) + frames;
+    }
+
+    /** Whether a handler has run and failed. A delay is no failure, and a shutdown's cancellation is a delay. */
+    boolean isHandlerFailure() {
+        return !isDelayed() && kind != Kind.UNHANDLED && kind != Kind.NOT_BEGUN;
     }
 
     /** Whether the handler has asked for a delay, of its event or of its consumer. */

@@ -162,6 +162,21 @@ final class MySqlDialect implements Dialect {
     }
 
     @Override
+    public void storeSchedule(Connection tx, Schedule schedule, OutboxRow row) throws SQLException {
+        row.checkSize(payloadBytesMax);
+        ownerCheck.requireForWriter(tx);
+
+        Sql.query(tx, "CALL " + name("store_schedule") + "(?, ?, ?, ?, ?)", _ -> null, bytes(schedule.name),
+            bytes(schedule.cron), bytes(row.event().eventType), bytes(row.json()), bytes(schedule.zone));
+    }
+
+    @Override
+    public void removeSchedule(Connection tx, String name) throws SQLException {
+        ownerCheck.requireForWriter(tx);
+        Sql.query(tx, "CALL " + name("remove_schedule") + "(?)", _ -> null, bytes(name));
+    }
+
+    @Override
     public boolean isMissingObject(SQLException error) {
         return MISSING.contains(error.getErrorCode());
     }

@@ -116,6 +116,35 @@ public final class Postbox {
     }
 
     /**
+     * Adds a schedule, or replaces the one with the same name, if the transaction commits. Storing an unchanged
+     * schedule has no effect, so every instance of an application may do so when it starts.
+     *
+     * @throws InvalidEventException if the event type or the payload is invalid
+     * @throws PayloadTooLargeException if the payload exceeds the limit
+     * @throws SQLFeatureNotSupportedException on SQLite
+     * @throws SQLException with the SQLSTATE {@code PB012} if the database refuses the name or the cron expression
+     */
+    public void storeSchedule(Connection tx, Schedule schedule) throws SQLException {
+        call(tx, "outbox", dialect -> {
+            dialect.storeSchedule(tx, schedule, OutboxRow.of(schedule.event, json));
+            return null;
+        });
+    }
+
+    /**
+     * Removes a schedule if the transaction commits. Does nothing if no schedule has this name.
+     *
+     * @throws SQLFeatureNotSupportedException on SQLite
+     */
+    public void removeSchedule(Connection tx, String name) throws SQLException {
+        Objects.requireNonNull(name);
+        call(tx, "outbox", dialect -> {
+            dialect.removeSchedule(tx, name);
+            return null;
+        });
+    }
+
+    /**
      * Returns the aggregate's next sequence number, from 1, for {@link Event#withAggregateSeq}. Other callers for the
      * same aggregate wait until this transaction ends.
      */

@@ -108,6 +108,17 @@ final class PostgresDialect implements Dialect {
     }
 
     @Override
+    public void storeSchedule(Connection tx, Schedule schedule, OutboxRow row) throws SQLException {
+        String sql = "SELECT " + name("store_schedule") + "(?::text, ?::text, ?::text, ?::json, ?::text)";
+        Sql.query(tx, sql, _ -> null, schedule.name, schedule.cron, row.event().eventType, row.json(), schedule.zone);
+    }
+
+    @Override
+    public void removeSchedule(Connection tx, String name) throws SQLException {
+        Sql.query(tx, "SELECT " + name("remove_schedule") + "(?::text)", _ -> null, name);
+    }
+
+    @Override
     public boolean isMissingObject(SQLException error) {
         return MISSING.contains(String.valueOf(error.getSQLState()));
     }

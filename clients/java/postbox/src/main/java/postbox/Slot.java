@@ -160,12 +160,12 @@ final class Slot {
                 if (!outcome.isRoutine()) {
                     boolean hasEnded = outcome.name().equals("ended");
                     String note = hasEnded ? "it ended its own transaction, so check its writes" : outcome.note();
-                    attempt.logFailure(failure.error(), note, outcome.isDead());
+                    attempt.logFailure(failure, note, outcome.isDead());
                 }
                 return true;
             } catch (SQLException error) {
                 if (!hasLogged) {
-                    attempt.logFailure(failure.error(), null, false);
+                    attempt.logFailure(failure, null, false);
                 }
                 hasLogged = true;
                 attempt.warn("cannot record the failure yet: " + error, null);

@@ -2,6 +2,7 @@ package postbox;
 
 import java.sql.Connection;
 import java.sql.SQLException;
+import java.sql.SQLFeatureNotSupportedException;
 import java.util.List;
 import java.util.UUID;
 
@@ -104,6 +105,21 @@ final class SqliteDialect implements Dialect {
     }
 
     /** SQLite has no code for this error. */
+    @Override
+    public void storeSchedule(Connection tx, Schedule schedule, OutboxRow row) throws SQLException {
+        throw noSchedules();
+    }
+
+    @Override
+    public void removeSchedule(Connection tx, String name) throws SQLException {
+        throw noSchedules();
+    }
+
+    private static SQLException noSchedules() {
+        return new SQLFeatureNotSupportedException(
+            "an outbox on SQLite has no schedules; hint: use PostgreSQL or MySQL, or publish a delayed event", "0A000");
+    }
+
     @Override
     public boolean isMissingObject(SQLException error) {
         return String.valueOf(error.getMessage()).contains("no such table");

@@ -212,6 +212,7 @@ class ListsTest {
             postbox.consumer(POOL, name, handlers).concurrency(1).runUntilEmpty();
             assertThat(log.lines).filteredOn(line -> line.contains("it failed"))
                 .singleElement().asString().contains("event " + firstIds.getFirst(), "in a batch of 2");
+            assertThat(log.errors()).isEmpty();
         }
     }
 

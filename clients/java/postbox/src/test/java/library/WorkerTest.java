@@ -18,6 +18,7 @@ import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.time.Duration;
 import java.util.UUID;
+import java.util.concurrent.CountDownLatch;
 import java.util.concurrent.atomic.AtomicReference;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -32,9 +33,12 @@ import postbox.Event;
 import postbox.EventConsumer;
 import postbox.Handlers;
 import postbox.OpenTelemetryMiddleware;
+import postbox.PauseConsumerException;
 import postbox.PermanentException;
 import postbox.Postbox;
 import postbox.PostboxTester;
+import postbox.RetryLaterException;
+import postbox.RetryPolicy;
 import postbox.Transactions;
 import postbox.Worker;
 import testkit.BrokenException;
@@ -98,6 +102,65 @@ class WorkerTest {
 
         assertThat(TestDatabase.awaitDead(consumer, 1).getFirst())
             .startsWith("java.lang.IllegalStateException: xx").contains("x\n\tat library.WorkerTest.");
+    }
+
+    @Test
+    void aFailureThatWillBeRetriedIsAnErrorWithItsException() throws Exception {
+        TestDatabase.enqueue(consumer, "mail", "{}");
+        var bug = new IllegalStateException("no invoice");
+        var outage = new IOException("no mail");
+        Handlers handlers = Handlers.create()
+            .fallback((_, _) -> {
+                throw bug;
+            })
+            .onWithoutTransaction("mail", 1, _ -> {
+                throw outage;
+            });
+        Duration backoff = Duration.ofMinutes(5);
+        RetryPolicy retry = RetryPolicy.create().withAttemptsMax(5).withBackoff(backoff).withBackoffMax(backoff);
+
+        try (TestLog log = new TestLog()) {
+            postbox.consumer(POOL, consumer, handlers).retry(retry).runUntilEmpty();
+
+            assertThat(log.errors()).containsExactlyInAnyOrder(bug, outage);
+            assertThat(log.lines).noneMatch(line -> line.contains("is dead"));
+        }
+    }
+
+    @Test
+    void aDelayOrAPauseIsNoError() throws Exception {
+        TestDatabase.enqueue(consumer, "mail", "{}");
+        Handlers handlers = Handlers.create()
+            .fallback((_, _) -> {
+                throw new RetryLaterException(Duration.ofHours(1), "not yet");
+            })
+            .onWithoutTransaction("mail", 1, _ -> {
+                throw new PauseConsumerException(Duration.ofHours(1), "no quota");
+            });
+
+        try (TestLog log = new TestLog()) {
+            assertThat(postbox.consumer(POOL, consumer, handlers).concurrency(1).runUntilEmpty()).hasValue("no quota");
+            assertThat(log.errors()).isEmpty();
+        }
+    }
+
+    @Test
+    void aCancellationAtShutdownIsNoError() throws Exception {
+        CountDownLatch started = new CountDownLatch(1);
+        Handlers handlers = Handlers.create().fallback((_, _) -> {
+            started.countDown();
+            new CountDownLatch(1).await();
+        });
+
+        try (TestLog log = new TestLog()) {
+            Worker worker = postbox.consumer(POOL, consumer, handlers).shutdownTimeout(Duration.ofMillis(1)).start();
+            try (worker) {
+                TestDatabase.eventually(() -> assertThat(started.getCount()).isZero());
+            }
+
+            assertThat(log.lines).anyMatch(line -> line.contains("the worker shut down"));
+            assertThat(log.errors()).isEmpty();
+        }
     }
 
     @ParameterizedTest

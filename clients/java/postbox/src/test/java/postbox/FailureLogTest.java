@@ -2,6 +2,8 @@ package postbox;
 
 import static org.assertj.core.api.Assertions.assertThat;
 
+import java.io.IOException;
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.time.Instant;
 import java.util.Map;
@@ -35,6 +37,8 @@ class FailureLogTest {
 
         fail("placed", "order 1 has no price");
         assertThat(log.lines).hasSize(6);
+        assertThat(log.errors()).hasSize(6).hasOnlyElementsOfType(IllegalStateException.class).doesNotContainNull();
+        assertThat(log.errors().get(4)).hasMessage("order 499 has no price");
     }
 
     @Test
@@ -52,6 +56,7 @@ class FailureLogTest {
         fail("a\nforged", "a\nforged");
 
         assertThat(log.lines.getFirst()).doesNotContain("\nforged").contains("--consumer NAME`");
+        assertThat(log.errors().getFirst()).hasMessageNotContaining("forged");
     }
 
     @Test
@@ -61,11 +66,28 @@ class FailureLogTest {
         assertThat(log.lines.getFirst()).contains("a check has failed").doesNotContain("secret");
     }
 
+    @Test
+    void aShortenedExceptionKeepsItsFramesAndCauses() {
+        var cause = new IOException("a check has failed\n  Detail: secret");
+        var error = new IllegalStateException("no invoice", cause);
+        error.addSuppressed(new IOException("no rollback\n  Detail: secret"));
+        failures.add(Level.ERROR, event("placed"), "the handler failed", error, false);
+
+        Throwable logged = log.errors().getFirst();
+        assertThat(logged).hasMessage("java.lang.IllegalStateException: no invoice");
+        assertThat(logged.getStackTrace()).isEqualTo(error.getStackTrace());
+        assertThat(logged.getCause()).hasMessage("java.io.IOException: a check has failed");
+        assertThat(logged.getSuppressed()[0]).hasMessage("java.io.IOException: no rollback");
+    }
+
     private void fail(String eventType, String text) {
-        var metadata = new Message.Metadata("id", eventType, "order", eventType, null, 1, "text/plain");
         var error = new IllegalStateException(text);
         error.setStackTrace(new StackTraceElement[0]); // keeps the build's output short
-        Message message = new Message(metadata, Map.of(), null, Message.Delivery.first(Instant.EPOCH), null);
-        failures.add(message, "the handler failed", error, true);
+        failures.add(Level.ERROR, event(eventType), "the handler failed", error, true);
+    }
+
+    private static Message event(String eventType) {
+        var metadata = new Message.Metadata("id", eventType, "order", eventType, null, 1, "text/plain");
+        return new Message(metadata, Map.of(), null, Message.Delivery.first(Instant.EPOCH), null);
     }
 }

@@ -20,6 +20,7 @@ import postbox.NotInTransactionException;
 import postbox.NotInstalledException;
 import postbox.Postbox;
 import postbox.PostboxException;
+import postbox.Schedule;
 import postbox.SequenceConflictException;
 import postbox.Transactions;
 
@@ -58,6 +59,22 @@ public final class PostboxTemplate {
     /** See {@link Postbox#publishAll}. */
     public List<UUID> publishAll(List<?> events) {
         return call(tx -> postbox.publishAll(tx, events));
+    }
+
+    /** See {@link Postbox#storeSchedule}. */
+    public void storeSchedule(Schedule schedule) {
+        call(tx -> {
+            postbox.storeSchedule(tx, schedule);
+            return null;
+        });
+    }
+
+    /** See {@link Postbox#removeSchedule}. */
+    public void removeSchedule(String name) {
+        call(tx -> {
+            postbox.removeSchedule(tx, name);
+            return null;
+        });
     }
 
     /** See {@link Postbox#nextSeq}. */
