@@ -39,7 +39,8 @@ type Config struct {
 	PayloadBytesMax int
 	// Propagator carries the active trace into events and handlers. See [OpenTelemetry].
 	Propagator Propagator
-	// Logger gets the failures of workers and of the request middleware. The default is [slog.Default].
+	// Logger gets the failures of workers and of the request middleware. The default is [slog.Default]. A handler's
+	// failure has the level Error, and the handler's error in the attribute "error".
 	Logger *slog.Logger
 }
 

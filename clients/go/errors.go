@@ -15,6 +15,8 @@ var (
 	ErrNotInTransaction = errors.New("not in a transaction")
 	// ErrInvalidEvent means that an event or an aggregate breaks one of postbox's rules (PB002 to PB004, PB008).
 	ErrInvalidEvent = errors.New("invalid event")
+	// ErrInvalidSchedule means that the database refuses a field of a [Schedule] (PB012).
+	ErrInvalidSchedule = errors.New("invalid schedule")
 	// ErrPayloadTooLarge means that a payload exceeds the limit (PB001). See [Config.PayloadBytesMax].
 	ErrPayloadTooLarge = errors.New("payload too large")
 	// ErrSequenceConflict means that this sequence number or a greater one is already published. Retry the transaction.

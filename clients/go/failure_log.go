@@ -4,6 +4,7 @@ package postbox
 //
 // Failures are similar if they share the event type, the error's type, the outcome, and the message apart from words
 // with digits. The first three in a minute are logged, and one line counts the rest when the minute or the worker ends.
+// Each line has the error itself in the attribute "error", where error trackers look for it.
 // Users' text goes only into attributes, which slog escapes.
 
 import (
@@ -11,6 +12,7 @@ import (
 	"fmt"
 	"log/slog"
 	"regexp"
+	"strings"
 	"sync"
 	"time"
 
@@ -29,16 +31,26 @@ var (
 	plainName     = regexp.MustCompile(`^\w[\w.-]*$`)
 )
 
+// sequel is what happens to the events of a failure.
+type sequel int
+
+const (
+	sequelRetry sequel = iota
+	// sequelSplit means that the events of a batch run again alone. The event that fails then is logged as an error.
+	sequelSplit
+	sequelDeath
+)
+
 type failureKey struct {
-	isDead    bool
+	sequel    sequel
 	eventType string
 	errorType string
 	pattern   string
 }
 
 type failureGroup struct {
-	count    int
-	lastText string
+	count     int
+	lastCause error
 }
 
 type failureLog struct {
@@ -52,29 +64,25 @@ type failureLog struct {
 }
 
 // add logs a failure with these further fields, or only counts it.
-func (l *failureLog) add(ctx context.Context, now time.Time, m *Message, cause error, isDead bool, fields ...any) {
+func (l *failureLog) add(ctx context.Context, now time.Time, m *Message, cause error, next sequel, fields ...any) {
 	l.tick(ctx, now)
 
 	text := shortened(cause)
-	key := failureKey{isDead, shortened(m.Type), fmt.Sprintf("%T", cause), wordWithDigit.ReplaceAllString(text, "")}
-	count := l.count(key, text, now)
-	if count > failuresLoggedMax {
+	key := failureKey{next, shortened(m.Type), fmt.Sprintf("%T", cause), wordWithDigit.ReplaceAllString(text, "")}
+	if l.count(key, cause, now) > failuresLoggedMax {
 		return
-	}
-	if count == 1 {
-		text = withStack(cause)
 	}
 
 	message := "the handler failed"
-	if isDead {
+	if next == sequelDeath {
 		message += "; the event is dead"
 	}
 	aggregate := shortened(m.AggregateType + "/" + m.AggregateID)
-	fields = append(fields, "event_type", key.eventType, "aggregate", aggregate, "attempt", m.Attempts+1, "error", text)
-	l.write(ctx, isDead, message, fields...)
+	fields = append(fields, "event_type", key.eventType, "aggregate", aggregate, "attempt", m.Attempts+1)
+	l.write(ctx, next, message, cause, fields...)
 }
 
-func (l *failureLog) count(key failureKey, text string, now time.Time) int {
+func (l *failureLog) count(key failureKey, cause error, now time.Time) int {
 	l.mutex.Lock()
 	defer l.mutex.Unlock()
 
@@ -86,11 +94,11 @@ func (l *failureLog) count(key failureKey, text string, now time.Time) int {
 		key.pattern = ""
 	}
 	if len(l.groups) >= 2*failureGroupsMax && l.groups[key].count == 0 {
-		key = failureKey{isDead: key.isDead, eventType: "*"}
+		key = failureKey{sequel: key.sequel, eventType: "*"}
 	}
 
 	count := l.groups[key].count + 1
-	l.groups[key] = failureGroup{count, text}
+	l.groups[key] = failureGroup{count, cause}
 	return count
 }
 
@@ -110,28 +118,38 @@ func (l *failureLog) tick(ctx context.Context, now time.Time) {
 		}
 
 		message := fmt.Sprintf("%d more failures within a minute", count)
-		if key.isDead {
+		if key.sequel == sequelDeath {
 			message += "; their events are dead"
 		}
-		l.write(ctx, key.isDead, message, "event_type", key.eventType, "count", count, "error", group.lastText)
+		l.write(ctx, key.sequel, message, group.lastCause, "event_type", key.eventType, "count", count)
 	}
 	l.groups = nil
 }
 
 func (l *failureLog) flush(ctx context.Context, now time.Time) { l.tick(ctx, now.Add(failureWindow)) }
 
-func (l *failureLog) write(ctx context.Context, isDead bool, message string, fields ...any) {
-	if !isDead {
-		l.logger().WarnContext(ctx, "postbox: "+message, fields...)
-		return
+func (l *failureLog) write(ctx context.Context, next sequel, message string, cause error, fields ...any) {
+	fields = append(fields, "error", inspect.Loggable(cause))
+	if stack := stackOf(cause); stack != "" {
+		fields = append(fields, "stack", strings.TrimSpace(stack))
 	}
 
+	switch next {
+	case sequelRetry:
+		l.logger().ErrorContext(ctx, "postbox: "+message, fields...)
+	case sequelSplit:
+		l.logger().WarnContext(ctx, "postbox: "+message, fields...)
+	case sequelDeath:
+		l.logger().ErrorContext(ctx, "postbox: "+message+"; hint: "+l.retryHint(), fields...)
+	}
+}
+
+func (l *failureLog) retryHint() string {
 	name := "NAME"
 	if plainName.MatchString(l.consumer) {
 		name = l.consumer
 	}
-	hint := "; hint: fix the cause, and run `postbox events retry --consumer " + name + "`"
-	l.logger().ErrorContext(ctx, "postbox: "+message+hint, fields...)
+	return "fix the cause, and run `postbox events retry --consumer " + name + "`"
 }
 
 func shortened(value any) string { return fmt.Sprintf("%.1000s", inspect.Text(value)) }

@@ -207,6 +207,25 @@ func (m mysql) nextSeq(ctx context.Context, q adapter.Querier, of aggregate) (in
 		WHERE aggregate_key = `+mysqlKey+` FOR UPDATE`, sequenceKey(of)))
 }
 
+func (m mysql) storeSchedule(ctx context.Context, q adapter.Querier, s Schedule, payload string) error {
+	if err := m.checkOwnerOnce(ctx, q); err != nil {
+		return err
+	}
+
+	const call = "store_schedule($text, $text, $text, $text, $text)"
+	_, err := q.Exec(ctx, m.procedure(call, s.Name, s.Cron, s.EventType, payload, s.Zone))
+	return explainSchedule(err)
+}
+
+func (m mysql) removeSchedule(ctx context.Context, q adapter.Querier, name string) error {
+	if err := m.checkOwnerOnce(ctx, q); err != nil {
+		return err
+	}
+
+	_, err := q.Exec(ctx, m.procedure("remove_schedule($text)", name))
+	return err
+}
+
 func (m mysql) accept(ctx context.Context, q adapter.Querier, consumer, eventID string) (bool, error) {
 	return queryValue[bool](ctx, q, m.call("accept($text, ?)", consumer, eventID))
 }

@@ -75,6 +75,9 @@ func withStack(cause error) string {
 	return inspect.Details(cause)
 }
 
+// stackOf returns what withStack adds to the error's text, which is often nothing.
+func stackOf(cause error) string { return strings.TrimPrefix(withStack(cause), inspect.Text(cause)) }
+
 type unhandledError struct{ route }
 
 func (e unhandledError) Error() string {
@@ -89,6 +92,11 @@ type ending struct {
 	cause error
 	// rollback is the number of the error with which MySQL rolled the transaction back, if cause does not show that.
 	rollback uint64
+}
+
+// isHandlerFailure is false if the handler has not begun, has asked to wait, or was cancelled by the shutdown.
+func (e *ending) isHandlerFailure() bool {
+	return e.kind != kindNotBegun && e.kind != kindLater && e.kind != kindPause
 }
 
 // code returns the SQLSTATE and MySQL's error number, with which the database chooses the outcome. After [Later] or
@@ -134,7 +142,7 @@ func (e *ending) reason() string {
 
 	stack := ""
 	if e.kind != kindPause {
-		stack = strings.TrimPrefix(withStack(e.cause), message)
+		stack = stackOf(e.cause)
 	}
 
 	frames := ""

@@ -104,6 +104,17 @@ func (p *postgres) nextSeq(ctx context.Context, q adapter.Querier, of aggregate)
 	return queryValue[int64](ctx, q, p.call("next_seq($1::text, $2::text)", of.typ, of.id))
 }
 
+func (p *postgres) storeSchedule(ctx context.Context, q adapter.Querier, s Schedule, payload string) error {
+	const function = "store_schedule($1::text, $2::text, $3::text, $4::text::json, $5::text)"
+	_, err := q.Exec(ctx, p.call(function, s.Name, s.Cron, s.EventType, payload, s.Zone))
+	return explainSchedule(err)
+}
+
+func (p *postgres) removeSchedule(ctx context.Context, q adapter.Querier, name string) error {
+	_, err := q.Exec(ctx, p.call("remove_schedule($1::text)", name))
+	return err
+}
+
 func (p *postgres) audit(ctx context.Context, q adapter.Querier, entity, id, action string, data []byte) error {
 	var text any
 	if data != nil {

@@ -45,8 +45,8 @@ func newRow(event Event, payloadBytesMax int) (outboxRow, error) {
 	if row.payloadJSON, err = encodeJSON(event.JSON); err != nil {
 		return row, err
 	}
-	if size := len(row.payloadJSON) + len(event.Binary); payloadBytesMax != 0 && size > payloadBytesMax {
-		return row, newError(ErrPayloadTooLarge, payloadHint, "%d bytes, over the limit of %d", size, payloadBytesMax)
+	if err := checkPayloadSize(len(row.payloadJSON)+len(event.Binary), payloadBytesMax); err != nil {
+		return row, err
 	}
 	if event.ID == "" {
 		row.ID = newUUID()
@@ -63,6 +63,13 @@ func newRow(event Event, payloadBytesMax int) (outboxRow, error) {
 	row.ContentType = cmp.Or(row.ContentType, mediaJSON)
 	row.SchemaVersion = cmp.Or(event.SchemaVersion, 1)
 	return row, nil
+}
+
+func checkPayloadSize(size, bytesMax int) error {
+	if bytesMax != 0 && size > bytesMax {
+		return newError(ErrPayloadTooLarge, payloadHint, "%d bytes, over the limit of %d", size, bytesMax)
+	}
+	return nil
 }
 
 func checkFields(event *Event) error {

@@ -254,11 +254,20 @@ func (a *attempt[Tx]) record(e *ending) remainder {
 		eventID = ""
 	}
 
+	isLogged := false
 	for wait := idleMin; ; wait = min(2*wait, reconnectDelay) {
 		result, err := a.failLease(a.lease, e, eventID)
 		if err == nil {
-			a.logFailure(e, result)
+			if !isLogged || result.isDead {
+				a.logOutcome(e, result)
+			}
 			return nothingToReport
+		}
+
+		// An outage must not keep the handler's error from the error tracker.
+		if !isLogged && e.isHandlerFailure() {
+			a.logFailure(e, false, a.logFields())
+			isLogged = true
 		}
 
 		a.report("could not record the failure yet", "error", err, "failure", withStack(e.cause))
@@ -269,7 +278,7 @@ func (a *attempt[Tx]) record(e *ending) remainder {
 	}
 }
 
-func (a *attempt[Tx]) logFailure(e *ending, result verdict) {
+func (a *attempt[Tx]) logOutcome(e *ending, result verdict) {
 	fields := append(a.logFields(), "outcome", result.outcome)
 	switch {
 	case result.note.Valid:
@@ -280,7 +289,18 @@ func (a *attempt[Tx]) logFailure(e *ending, result verdict) {
 		return
 	}
 
-	a.failureLog.add(a.ctx, time.Now(), a.current.Load(), e.cause, result.isDead, fields...)
+	a.logFailure(e, result.isDead, fields)
+}
+
+func (a *attempt[Tx]) logFailure(e *ending, isDead bool, fields []any) {
+	next := sequelRetry
+	if isDead {
+		next = sequelDeath
+	} else if len(a.lease.messages) > 1 {
+		next = sequelSplit
+	}
+
+	a.failureLog.add(a.ctx, time.Now(), a.current.Load(), e.cause, next, fields...)
 }
 
 func (a *attempt[Tx]) report(message string, args ...any) {

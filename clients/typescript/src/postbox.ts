@@ -3,6 +3,7 @@
 import type { Id, OutgoingEvent } from "./core/event.js";
 import { idText, toEventId } from "./core/ids.js";
 import { type Row, toRow } from "./core/row.js";
+import { type Schedule, toScheduleRow } from "./core/schedule.js";
 import { toJson } from "./core/validate.js";
 import { type Adapter, PostgresStore } from "./sql/postgres.js";
 import { guardOf, inboxKey, type InOrder, type Position, type Store } from "./sql/store.js";
@@ -61,6 +62,23 @@ export class Postbox<Tx> {
    */
   async nextSeq(tx: Tx, aggregateType: string, aggregateId: Id): Promise<bigint> {
     return this.#store.nextSeq(tx, idText("aggregateType", aggregateType), idText("aggregateId", aggregateId));
+  }
+
+  /**
+   * Adds the schedule, or replaces the one with the same name. It is safe to call at every start.
+   *
+   * @throws PostboxError with the code `PB012` if a field is invalid. For the payload, InvalidEventError or
+   * PayloadTooLargeError.
+   * @example
+   * await postbox.storeSchedule(tx, { name: "nightly-report", cron: "0 3 * * *", eventType: "report.due" });
+   */
+  async storeSchedule(tx: Tx, schedule: Schedule): Promise<void> {
+    await this.#store.storeSchedule(tx, toScheduleRow(schedule));
+  }
+
+  /** Removes the schedule, and does nothing if there is none. */
+  async removeSchedule(tx: Tx, name: string): Promise<void> {
+    await this.#store.removeSchedule(tx, name);
   }
 
   /**

@@ -37,6 +37,7 @@ unitTest("a handler of lists refuses other handlers and middleware, in either or
     [(consumer) => consumer.fallback(succeed), /only handler/],
     [(consumer) => consumer.onBatchWithoutTransaction(["other"], succeed), /only handler/],
     [(consumer) => consumer.use(succeed), /middleware wraps the call for one event/],
+    [(consumer) => consumer.around(succeed), /middleware wraps the call for one event/],
   ];
 
   for (const [addOther, expected] of others) {
@@ -154,7 +155,7 @@ test("a list has no correlation id, and one span that links to each event's trac
 });
 
 test("the log names a failed list's first event and its length", async (t) => {
-  const log = t.mock.method(console, "error", () => undefined);
+  const log = t.mock.method(console, "warn", () => undefined);
   const name = randomUUID();
   await pool.query("DELETE FROM postbox.outbox");
   await queueOrder(name, "1", [PLACED, PLACED]);

@@ -186,3 +186,30 @@ test("code may wrap tx.query", async (t) => {
     assert.equal(query.mock.callCount(), 1);
   });
 });
+
+test("a schedule is stored, replaced and removed in the caller's transaction", async () => {
+  const nightly = { name: "nightly", cron: "0 3 * * *", eventType: "report.due" };
+  const store = (fields: object): Promise<void> =>
+    transaction(pool, (tx) => postbox.storeSchedule(tx, { ...nightly, ...fields }));
+  const stored = async (): Promise<unknown[]> => {
+    const [rows] = await admin.query<RowDataPacket[]>(`SELECT cron, event_type, payload, zone FROM ${schema}.schedule`);
+    return rows.flatMap((row) => Object.values<unknown>(row));
+  };
+
+  await store({});
+  assert.deepEqual(await stored(), ["0 3 * * *", "report.due", "{}", "UTC"]);
+
+  await store({ payload: ["🛒"], zone: "Europe/Berlin" });
+  await assert.rejects(store({ payload: "x".repeat(1_000_000) }), { name: "PayloadTooLargeError" });
+  await assert.rejects(postbox.storeSchedule(pool, nightly), { name: "NotInTransactionError" });
+
+  const undone = transaction(pool, async (tx) => {
+    await postbox.removeSchedule(tx, "nightly");
+    await postbox.storeSchedule(tx, { ...nightly, cron: "daily" });
+  });
+  await assert.rejects(undone, { name: "PostboxError", code: "PB012" });
+  assert.deepEqual(await stored(), ["0 3 * * *", "report.due", '["🛒"]', "Europe/Berlin"]);
+
+  await transaction(pool, (tx) => postbox.removeSchedule(tx, "nightly"));
+  assert.deepEqual(await stored(), []);
+});

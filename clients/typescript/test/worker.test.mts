@@ -142,6 +142,32 @@ test("a handler without a transaction may use the only connection, and gets no m
   assert.equal(await outcome(id), "applied");
 });
 
+test("middleware that takes no transaction wraps both kinds of handler, in the order of registration", async () => {
+  const calls: string[] = [];
+  const note = (name: string, next: () => Promise<void>): Promise<void> => {
+    calls.push(name);
+    return next();
+  };
+  const consumer = postbox
+    .consumer(await consumerWithEvent(), QUIET)
+    .around(({ eventType }, next) => note(eventType, next))
+    .use((_tx, _event, next) => note("use", next))
+    .around((_event, next) => note("inner", next).catch(succeed))
+    .on("order.paid", 1, succeed)
+    .onWithoutTransaction("order.placed", 1, succeed)
+    .fallbackWithoutTransaction(chargeCard);
+
+  await consumer.runUntilEmpty();
+  assert.deepEqual(calls.splice(0), ["order.placed", "inner"]);
+
+  await transaction(pool, async (tx) => {
+    await handle(consumer, tx, event({ eventType: "order.paid" }));
+    assert.deepEqual(calls, ["order.paid", "use", "inner"]);
+
+    await assert.rejects(handle(consumer, tx, event({ eventType: "order.charged" })), /has expired/);
+  });
+});
+
 unitTest("a handler without a transaction refuses a batch", () => {
   assert.throws(() => postbox.consumer("mail", { batch: 2 }).fallbackWithoutTransaction(succeed), /remove `batch`/);
 });

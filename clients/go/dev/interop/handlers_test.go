@@ -3,6 +3,8 @@ package interop
 import (
 	"context"
 	"database/sql"
+	"errors"
+	"strings"
 	"testing"
 
 	"github.com/DATA-DOG/go-sqlmock"
@@ -85,4 +87,22 @@ func TestHandlersOnMySQL(t *testing.T) {
 		m.exec("SET NAMES utf8mb4; SET character_set_results = utf8mb3") // the server would refuse to publish an emoji
 		checkTestRelay(t, m.db, m.client)
 	})
+}
+
+func TestAFailureIsLoggedBeforeItCanBeRecorded(t *testing.T) {
+	m := onPostgres(t, EmptyDatabaseURL(t))
+	m.exec(placeAndPay)
+	m.exec("DROP ROUTINE postbox.fail_lease")
+	ctx, stop := context.WithCancel(t.Context())
+	defer stop()
+
+	pb, log := Logged(postboxsql.Postgres(m.db))
+	consumer := pb.NewConsumer("mail", nil)
+	consumer.HandleOther(func(context.Context, *sql.Tx, *postbox.Message) error {
+		stop()
+		return errors.New("the card was declined")
+	})
+	_ = consumer.Run(ctx)
+
+	Equal(t, strings.Count(log.String(), `level=ERROR msg="postbox: the handler failed" `), 1)
 }

@@ -16,6 +16,8 @@ func succeeds(call func()) (hasReturned bool) {
 type tree struct {
 	errors   []error
 	isCyclic bool
+	// hasPanicked means that an error's method Unwrap has panicked.
+	hasPanicked bool
 }
 
 func treeOf(err error) *tree {
@@ -31,22 +33,25 @@ func (t *tree) add(err error, depth int) {
 	}
 
 	t.errors = append(t.errors, err)
-	for _, cause := range unwrap(err) {
+
+	var causes []error
+	if !succeeds(func() { causes = unwrap(err) }) {
+		t.hasPanicked = true
+	}
+	for _, cause := range causes {
 		t.add(cause, depth+1)
 	}
 }
 
-// unwrap returns no cause if the error's method panics.
-func unwrap(err error) (causes []error) {
-	succeeds(func() {
-		switch err := err.(type) {
-		case interface{ Unwrap() error }:
-			causes = []error{err.Unwrap()}
-		case interface{ Unwrap() []error }:
-			causes = err.Unwrap()
-		}
-	})
-	return causes
+func unwrap(err error) []error {
+	switch err := err.(type) {
+	case interface{ Unwrap() error }:
+		return []error{err.Unwrap()}
+	case interface{ Unwrap() []error }:
+		return err.Unwrap()
+	default:
+		return nil
+	}
 }
 
 // As returns the first error of type E in err's tree, as errors.As does.

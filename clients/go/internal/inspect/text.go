@@ -3,7 +3,9 @@ package inspect
 // This file prints an error, or the value of a panic.
 
 import (
+	"errors"
 	"fmt"
+	"io"
 	"reflect"
 	"slices"
 )
@@ -13,6 +15,30 @@ func Text(value any) string { return printed("%v", value) }
 
 // Details is [Text] for the verb %+v, with which an error that has a stack prints it.
 func Details(err error) string { return printed("%+v", err) }
+
+// Loggable returns err itself if a logger can print it and walk its causes. Otherwise it returns an error with the
+// same [Text].
+func Loggable(err error) error {
+	t := treeOf(err)
+	if t.isCyclic || t.hasPanicked || slices.ContainsFunc(t.errors, panicsInPrint) {
+		return errors.New(Text(err))
+	}
+	return err
+}
+
+func panicsInPrint(err error) bool {
+	if _, ok := plain(err); !ok {
+		return true
+	}
+
+	formatter, isFormatter := err.(fmt.Formatter)
+	if !isFormatter {
+		return false
+	}
+	guard := &guardedFormatter{inner: formatter}
+	fmt.Fprintf(io.Discard, "%+v", guard)
+	return !guard.hasReturned
+}
 
 func printed(verb string, value any) string {
 	err, _ := value.(error)

@@ -89,6 +89,38 @@ func TestADeathIsLoggedAndItsFrameIsStored(t *testing.T) {
 	Contains(t, strings.Split(reason, "\n")[2], "worker_test.go:")
 }
 
+func TestOnlyAFailureIsLoggedAsAnError(t *testing.T) {
+	cases := map[string]struct {
+		err        error
+		batch      int
+		errorLines int
+	}{
+		"a failure":       {errDeclined, 1, 1},
+		"a failed batch":  {errDeclined, 2, 1},
+		"a later attempt": {postbox.Later(time.Hour, errDeclined), 1, 0},
+		"a pause":         {postbox.PauseConsumer(time.Hour, errDeclined), 1, 0},
+	}
+
+	for name, c := range cases {
+		t.Run(name, func(t *testing.T) {
+			pool, _ := Connect(t, nil)
+			pb, log := Logged(postboxpgx.Driver(pool))
+			consumer := pb.NewConsumer(Enqueue(t, pool, "fails", "succeeds"), &postbox.ConsumerConfig{Batch: c.batch})
+			Must(pool.Exec(t.Context(), `
+				UPDATE postbox.queue_consumer
+				SET attempts_max = 2, backoff_ms = 3600000, backoff_max_ms = 3600000
+				WHERE consumer = $1`, consumer.Consumer()))
+
+			consumer.HandleType("fails", 1, func(context.Context, pgx.Tx, *postbox.Message) error { return c.err })
+			consumer.HandleOther(func(context.Context, pgx.Tx, *postbox.Message) error { return nil })
+			_ = consumer.RunUntilEmpty(t.Context()) // a pause is an error
+
+			Equal(t, strings.Count(log.String(), `level=ERROR msg="postbox: the handler failed" `), c.errorLines)
+			Equal(t, strings.Count(log.String(), `level=WARN msg="postbox: the handler failed" `), c.batch-1)
+		})
+	}
+}
+
 func TestAnErrorWhoseMethodsFailOnlyFailsItsEvent(t *testing.T) {
 	pool := tracedPool(t, 4)
 

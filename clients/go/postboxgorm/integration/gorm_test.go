@@ -173,3 +173,8 @@ func TestTheAdapterForAnyORMDoesNotLoseAHelpersEvent(t *testing.T) {
 	Contains(t, reason, "dead")
 	Equal(t, takeNotes(), "")
 }
+
+func TestAHandlerStoresSchedules(t *testing.T) {
+	db, _ := openGORM(t, true)
+	CheckSchedules(t, Must(postboxgorm.Driver(db)))
+}

@@ -5,6 +5,7 @@ import { InvalidIdError, SequenceConflictError } from "../core/errors.js";
 import type { Id, OutgoingEvent } from "../core/event.js";
 import { idText, toEventId, uuid7 } from "../core/ids.js";
 import { checkSize, contentTypeOf, PAYLOAD_BYTES_MAX, type Row, toRow } from "../core/row.js";
+import { noSchedules, type Schedule } from "../core/schedule.js";
 import type { PostboxOptions } from "../postbox.js";
 import { describe, notInstalled, notInTransaction } from "../sql/failure.js";
 import { identifier } from "../sql/statement.js";
@@ -51,6 +52,11 @@ class SqlitePostbox {
     );
     return draw.pluck().get(idText("aggregateType", aggregateType), idText("aggregateId", aggregateId)) as bigint;
   }
+
+  /** Always throws, because schedules need PostgreSQL, MySQL or MariaDB. */
+  readonly storeSchedule: (schedule: Schedule) => never = refuseSchedule;
+  /** Always throws, as `storeSchedule` does. */
+  readonly removeSchedule: (name: string) => never = refuseSchedule;
 
   /** Records an event id of any form in the consumer's inbox. Returns true if the event is new. */
   once(consumer: string, eventId: Id): boolean {
@@ -161,4 +167,8 @@ export function createPostbox(
   options: PostboxOptions & { payloadBytesMax?: number | undefined } = {},
 ): SqlitePostbox {
   return new SqlitePostbox(db, options.schema ?? "postbox", options.payloadBytesMax ?? PAYLOAD_BYTES_MAX);
+}
+
+function refuseSchedule(): never {
+  throw noSchedules("SQLite");
 }

@@ -7,6 +7,7 @@ import type { ClientSession, Collection, Db } from "mongodb";
 import type { Id, OutgoingEvent } from "../core/event.js";
 import { uuid7 } from "../core/ids.js";
 import { checkSize, PAYLOAD_BYTES_MAX, type Row, toRow } from "../core/row.js";
+import { noSchedules, type Schedule } from "../core/schedule.js";
 import { notInTransaction } from "../sql/failure.js";
 import { inboxKey } from "../sql/store.js";
 
@@ -88,6 +89,11 @@ class MongoPostbox {
     return documents.map((document) => document._id);
   }
 
+  /** Always throws, because schedules need PostgreSQL, MySQL or MariaDB. */
+  readonly storeSchedule: (session: ClientSession, schedule: Schedule) => never = refuseSchedule;
+  /** Always throws, as `storeSchedule` does. */
+  readonly removeSchedule: (session: ClientSession, name: string) => never = refuseSchedule;
+
   /**
    * Records an event id of any form in the consumer's inbox. Returns true if the event is new: apply it in the same
    * transaction. If a concurrent transaction has recorded the id, the driver throws a write conflict, which
@@ -132,6 +138,10 @@ export function createPostbox(
     db.collection(options.inboxCollection ?? "postbox_inbox"),
     options.payloadBytesMax ?? PAYLOAD_BYTES_MAX,
   );
+}
+
+function refuseSchedule(): never {
+  throw noSchedules("MongoDB");
 }
 
 /** Plain JavaScript can pass anything, and without a session the driver would commit the write on its own. */

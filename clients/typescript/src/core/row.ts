@@ -45,7 +45,7 @@ export function toRow(event: OutgoingEvent): MaybePromise<Row> {
 }
 
 /** MySQL, SQLite and MongoDB need this. PostgreSQL checks the size against its own setting. */
-export function checkSize(row: Row, bytesMax: number): void {
+export function checkSize(row: Partial<Pick<Row, "json" | "binary">>, bytesMax: number): void {
   const bytes = row.binary?.length ?? Buffer.byteLength(row.json ?? "");
   if (bytes <= bytesMax) return;
   throw new PayloadTooLargeError(

@@ -6,6 +6,7 @@ import { InvalidEventError, NotInstalledError, SequenceConflictError } from "../
 import { uuid7 } from "../core/ids.js";
 import { privateMember } from "../core/private-members.js";
 import { checkSize, contentTypeOf, type Row } from "../core/row.js";
+import type { ScheduleRow } from "../core/schedule.js";
 import { mysqlProtocol } from "../queue/mysql.js";
 import { type LeasedRow, type Protocol, toMessage } from "../queue/protocol.js";
 import { isInRepeat, MysqlHandle } from "../session/mysql-handle.js";
@@ -153,6 +154,21 @@ export class MysqlStore implements Store<Connection> {
       FROM ${this.#schema}.outbox_sequence
       WHERE aggregate_key = ${key}`;
     return BigInt(valueOf(await run(tx, "outbox", peek)));
+  }
+
+  async storeSchedule(tx: Connection, row: ScheduleRow): Promise<void> {
+    checkTransaction(tx);
+    checkSize(row, this.#payloadBytesMax);
+    await this.#checkOwner(tx);
+
+    const list = sql`${text(row.name)}, ${text(row.cron)}, ${text(row.eventType)}, ${text(row.json)}, ${text(row.zone)}`;
+    await run(tx, "outbox", sql`CALL ${this.#schema}.store_schedule(${list})`);
+  }
+
+  async removeSchedule(tx: Connection, name: string): Promise<void> {
+    checkTransaction(tx);
+    await this.#checkOwner(tx);
+    await run(tx, "outbox", sql`CALL ${this.#schema}.remove_schedule(${text(name)})`);
   }
 
   async accept(tx: Connection, consumer: string, eventId: string): Promise<boolean> {

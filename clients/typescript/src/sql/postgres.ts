@@ -2,6 +2,7 @@
 // so that no type parser or naming plugin changes what is stored or read.
 
 import type { Row } from "../core/row.js";
+import type { ScheduleRow } from "../core/schedule.js";
 import { postgresProtocol } from "../queue/postgres.js";
 import type { Protocol } from "../queue/protocol.js";
 import type { Lender } from "../session/beside.js";
@@ -121,6 +122,15 @@ export class PostgresStore<Tx> implements Store<Tx> {
 
   async nextSeq(tx: Tx, aggregateType: string, aggregateId: string): Promise<bigint> {
     return BigInt(await this.#call(tx, "outbox", sql`next_seq(${aggregateType}::text, ${aggregateId}::text)`));
+  }
+
+  async storeSchedule(tx: Tx, { name, cron, eventType, json, zone }: ScheduleRow): Promise<void> {
+    const call = sql`store_schedule(${name}::text, ${cron}::text, ${eventType}::text, ${json}::json, ${zone}::text)`;
+    await this.#query(tx, "outbox", this.#select(call));
+  }
+
+  async removeSchedule(tx: Tx, name: string): Promise<void> {
+    await this.#query(tx, "outbox", this.#select(sql`remove_schedule(${name}::text)`));
   }
 
   async accept(tx: Tx, consumer: string, eventId: string): Promise<boolean> {

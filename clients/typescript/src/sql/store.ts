@@ -4,6 +4,7 @@ import { InvalidIdError } from "../core/errors.js";
 import type { Id, Message } from "../core/event.js";
 import { idText, seqOf, toEventId } from "../core/ids.js";
 import type { Row } from "../core/row.js";
+import type { ScheduleRow } from "../core/schedule.js";
 import type { Protocol } from "../queue/protocol.js";
 import type { Rehearsal } from "../session/rehearsal.js";
 
@@ -70,6 +71,8 @@ export function inboxKey(consumer: string, eventId: Id): [consumer: string, even
 export interface Store<Tx> {
   publish(tx: Tx, rows: Row[]): Promise<string[]>;
   nextSeq(tx: Tx, aggregateType: string, aggregateId: string): Promise<bigint>;
+  storeSchedule(tx: Tx, row: ScheduleRow): Promise<void>;
+  removeSchedule(tx: Tx, name: string): Promise<void>;
   accept(tx: Tx, consumer: string, eventId: string): Promise<boolean>;
   acceptInOrder(tx: Tx, guard: Guard, eventId: string): Promise<InOrder>;
   acceptNewer(tx: Tx, guard: Guard): Promise<boolean>;

@@ -6,7 +6,8 @@ const OPAQUE =
 const WRITE = /(?:^|;)\s*(?:insert|update|delete|merge|replace|truncate)\b/i;
 const WRITE_AFTER_WITH = /(?:^|;)\s*with\b[^;]*?[()]\s*(?:insert\s+into|update\s|delete\s+from|merge\s+into)/i;
 /** The library always quotes its schema. */
-const OWN_FUNCTION = /(?:\bpostbox|"")\.(?:publish|next_seq|audit|accept(?:_any|_in_order|_newer)?)\(/i;
+const OWN_FUNCTION =
+  /(?:\bpostbox|"")\.(?:publish|next_seq|(?:store|remove)_schedule|audit|accept(?:_any|_in_order|_newer)?)\(/i;
 
 export function isWrite(statement: string): boolean {
   const bare = statement.replace(OPAQUE, (opaque) => (/^[-/]/.test(opaque) ? " " : '""'));

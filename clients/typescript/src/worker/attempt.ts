@@ -7,6 +7,7 @@ import type { Events, Lease } from "../queue/protocol.js";
 import type { Lifetime } from "../session/lifetime.js";
 import { abandon, CANCELLED_PROBE_MS_MAX, probe, type Session } from "../session/session.js";
 import { describe, framesOf, sqlstate, translate } from "../sql/failure.js";
+import type { Entry } from "./failure-log.js";
 import type { Held, Settled } from "./held.js";
 import { asksForPause, endingOf, type Failure, isFatal } from "./outcome.js";
 import { PAUSE_MS_MIN, RECONNECT_MS_MAX, type Run } from "./run.js";
@@ -216,13 +217,15 @@ export class Attempt<Tx> {
 
     const caution = transaction === "ended" ? "the handler ended its own transaction, so check its writes: " : "";
     const events = this.#call ?? this.#lease.events;
-    const entry = {
+    const survival = this.#lease.events.length > 1 ? "split" : "retry";
+    const entry: Entry = {
       event: events[0],
       listLength: this.#run.handlers.takesList ? events.length : undefined,
+      error,
       errorClass: classOf(error),
       message: caution + (hasErrorHook ? "see onError" : describe(error)),
       frames: hasErrorHook ? [] : framesOf(error),
-      isDead,
+      sequel: isDead ? "death" : survival,
     };
     this.#run.failureLog.add(entry, performance.now());
   }

@@ -5,7 +5,7 @@ import type { QueuedEvent, Store } from "../sql/store.js";
 import { Dispatcher, type Until } from "./dispatcher.js";
 import { Handlers, type Registration } from "./handlers.js";
 import { type BatchEvent, type BatchType, decodeList, type Route, routeOf } from "./list.js";
-import type { Middleware } from "./middleware.js";
+import type { EventMiddleware, Middleware } from "./middleware.js";
 import { Run } from "./run.js";
 import { type ConsumerOptions, type Settings, toSettings } from "./settings.js";
 import { runUntilSignal } from "./signals.js";
@@ -62,6 +62,18 @@ export class Consumer<Tx> {
    */
   use(middleware: Middleware<Tx>): this {
     this.handlers.use(middleware);
+    return this;
+  }
+
+  /**
+   * Adds middleware around all handlers, with or without a transaction. It shares one order with that of {@link use}.
+   *
+   * @throws TypeError if the consumer's handler takes a list.
+   * @example
+   * consumer.around((event, next) => tenants.run(event.headers.tenant, next));
+   */
+  around(middleware: EventMiddleware): this {
+    this.handlers.around(middleware);
     return this;
   }
 

@@ -9,20 +9,25 @@ const LOGGED_MAX = 3;
 const GROUPS_MAX = 50;
 const TEXT_CHARS_MAX = 1_000;
 
+/** What happens to a failure's events. After `split`, a batch's events run alone, and the one that fails is logged. */
+export type Sequel = "retry" | "split" | "death";
+
 export interface Entry {
   event: { eventId: string; eventType: string; aggregateType: string; aggregateId: string; attempts: number };
   /** Set if the handler takes a list, of which `event` is the first. */
   listLength?: number | undefined;
+  error: unknown;
   errorClass: string;
   message: string;
   frames: string[];
-  isDead: boolean;
+  sequel: Sequel;
 }
 
 interface Group {
   eventType: string;
-  isDead: boolean;
+  sequel: Sequel;
   count: number;
+  lastError: unknown;
   lastMessage: string;
 }
 
@@ -44,16 +49,18 @@ export class FailureLog {
 
     const group = this.#groupOf(entry);
     group.count += 1;
+    group.lastError = entry.error;
     group.lastMessage = oneLine(entry.message);
     if (group.count > LOGGED_MAX) return;
 
     const { event } = entry;
     const aggregate = oneLine(`${event.aggregateType}/${event.aggregateId}`);
     const subject = `type ${oneLine(event.eventType)}, aggregate ${aggregate}, attempt ${event.attempts + 1}`;
-    const death = entry.isDead ? `; the event is dead; ${this.#hint}` : "";
+    const death = entry.sequel === "death" ? `; the event is dead; ${this.#hint}` : "";
     const list = entry.listLength === undefined ? "" : `, first in a list of ${entry.listLength},`;
     const line = `${this.#prefix} ${subject}: event ${event.eventId}${list} failed: ${group.lastMessage}${death}`;
-    console.error(group.count === 1 ? [line, ...entry.frames.map(oneLine)].join("\n") : line);
+    const frames = group.count === 1 ? entry.frames.map(oneLine) : [];
+    write(entry.sequel, [line, ...frames].join("\n"), entry.error);
   }
 
   /** Writes the counts if the minute has ended. */
@@ -62,32 +69,41 @@ export class FailureLog {
   }
 
   flush(): void {
-    for (const { eventType, isDead, count, lastMessage } of this.#groups.values()) {
+    for (const { eventType, sequel, count, lastError, lastMessage } of this.#groups.values()) {
       if (count <= LOGGED_MAX) continue;
 
       const summary = `${count - LOGGED_MAX} more failures within a minute, the last with: ${lastMessage}`;
-      const death = isDead ? `; their events are dead; ${this.#hint}` : "";
-      console.error(`${this.#prefix} type ${eventType}: ${summary}${death}`);
+      const death = sequel === "death" ? `; their events are dead; ${this.#hint}` : "";
+      write(sequel, `${this.#prefix} type ${eventType}: ${summary}${death}`, lastError);
     }
 
     this.#groups.clear();
     this.#endsAt = Infinity;
   }
 
-  #groupOf({ event, errorClass, message, isDead }: Entry): Group {
+  #groupOf({ event, errorClass, message, sequel }: Entry): Group {
     const groups = this.#groups;
     const words = oneLine(message).split(" ");
     let eventType = oneLine(event.eventType);
-    let key = JSON.stringify([isDead, eventType, errorClass, words.filter((word) => !/\d/.test(word))]);
+    let key = JSON.stringify([sequel, eventType, errorClass, words.filter((word) => !/\d/.test(word))]);
 
-    if (groups.size >= GROUPS_MAX && !groups.has(key)) key = JSON.stringify([isDead, eventType, errorClass]);
+    if (groups.size >= GROUPS_MAX && !groups.has(key)) key = JSON.stringify([sequel, eventType, errorClass]);
     if (groups.size >= 2 * GROUPS_MAX && !groups.has(key)) {
-      key = String(isDead);
+      key = sequel;
       eventType = "*";
     }
 
-    return groups.getOrInsert(key, { eventType, isDead, count: 0, lastMessage: "" });
+    return groups.getOrInsert(key, { eventType, sequel, count: 0, lastError: undefined, lastMessage: "" });
   }
+}
+
+/**
+ * An error tracker that hooks the console takes the error from the arguments. `%c` keeps the console from printing that
+ * argument, whose properties may hold a payload, as the parameters in Drizzle's errors do.
+ */
+function write(sequel: Sequel, text: string, error: unknown): void {
+  const level = sequel === "split" ? "warn" : "error";
+  console[level](`${text.replaceAll("%", "%%")}%c`, error);
 }
 
 /** Shortens a user's text, and keeps it from starting a log line of its own. */

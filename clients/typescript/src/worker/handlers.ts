@@ -7,7 +7,7 @@ import { guardWrites } from "../session/beside.js";
 import type { Lifetime } from "../session/lifetime.js";
 import { trapExit } from "./exit.js";
 import type { Route } from "./list.js";
-import { type Middleware, runChain } from "./middleware.js";
+import { type EventMiddleware, type Middleware, runChain } from "./middleware.js";
 import { UnhandledError } from "./outcome.js";
 import { type Telemetry, telemetry } from "./telemetry.js";
 
@@ -31,6 +31,8 @@ export class Handlers<Tx> {
   readonly #protocol: Protocol<Tx>;
   readonly #telemetry: Telemetry | undefined;
   readonly #middleware: Middleware<Tx>[] = [];
+  /** The part of `#middleware` that ignores its `tx`. */
+  readonly #middlewareWithoutTransaction: Middleware<Tx>[] = [];
   /** The handler of each event type and schema version. */
   readonly #entries = new Map<string, Map<number, Entry<Tx>>>();
   #fallback: Entry<Tx> | undefined;
@@ -54,6 +56,12 @@ export class Handlers<Tx> {
   use(middleware: Middleware<Tx>): void {
     if (this.#list) throw new TypeError(NO_MIDDLEWARE);
     this.#middleware.push(middleware);
+  }
+
+  around(middleware: EventMiddleware): void {
+    const adapted: Middleware<Tx> = (_tx, event, next) => middleware(event, next);
+    this.use(adapted);
+    this.#middlewareWithoutTransaction.push(adapted);
   }
 
   add(route: Route | "fallback", registration: Registration<Tx>): void {
@@ -129,7 +137,7 @@ export class Handlers<Tx> {
 
     const lender = lifetime && this.#protocol.lender();
     const writeGuard = lender && guardWrites(lender, lifetime, description);
-    const chain = hasTransaction ? this.#middleware : [];
+    const chain = hasTransaction ? this.#middleware : this.#middlewareWithoutTransaction;
     const handle = (): Promise<void> => runChain(chain, tx as Tx, first, () => handler(tx as Tx, events));
     const observe = (): Promise<void> => this.#telemetry?.(this.#list ? events : first, handle) ?? handle();
 

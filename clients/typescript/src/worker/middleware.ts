@@ -9,6 +9,9 @@ import type { QueuedEvent } from "../sql/store.js";
  */
 export type Middleware<Tx> = (tx: Tx, event: QueuedEvent, next: () => Promise<void>) => PromiseLike<unknown>;
 
+/** Like {@link Middleware}, but takes no transaction, so it also wraps the handlers that have none. */
+export type EventMiddleware = (event: QueuedEvent, next: () => Promise<void>) => PromiseLike<unknown>;
+
 /** Runs the chain from its first member, which is the outermost. */
 export async function runChain<Tx>(
   chain: readonly Middleware<Tx>[],

@@ -69,7 +69,8 @@ export interface ConsumerOptions {
   shutdownTimeoutMs?: number | undefined;
   /**
    * Gets each error that the worker survives, with the event, or a list's first event, if its handler had started. The
-   * default writes to `console.error`, and summarizes repeats. If this function throws, the worker ends with that error.
+   * default passes a handler's error to `console.error`, and summarizes repeats. If this function throws, the worker ends
+   * with that error.
    */
   onError?: ((error: unknown, event?: QueuedEvent) => void) | undefined;
   /** Gets each warning, such as that about a slow handler. The default writes a line to `console.warn`. */
