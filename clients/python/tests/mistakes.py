@@ -1,7 +1,7 @@
 """Never run. mypy must accept each plain line, and in strict mode it reports each `ignore` that it does not need."""
 
 import sqlite3
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import asyncpg
@@ -80,6 +80,16 @@ def handlers(engine: Engine, async_engine: AsyncEngine) -> None:
     Consumer(postbox.sqlalchemy.database(engine), "billing").on(Placed)(bill)  # type: ignore[arg-type]
     Consumer(postbox.sqlalchemy.async_database(async_engine), "billing")  # type: ignore[arg-type]
     AsyncConsumer(postbox.sqlalchemy.async_database(async_sessionmaker(async_engine)), "mail").on(Placed)(bill_async)
+
+
+def middleware(consumer: Consumer[Session]) -> None:
+    def with_tx(tx: Session, event: ReceivedEvent, call_next: Callable[[], None]) -> None: ...
+    def without_tx(event: ReceivedEvent, call_next: Callable[[], None]) -> None: ...
+
+    consumer.middleware(with_tx)
+    consumer.middleware(without_transaction=True)(without_tx)
+    consumer.middleware(without_tx)  # type: ignore[arg-type]
+    consumer.middleware(without_transaction=True)(with_tx)  # type: ignore[arg-type]
 
 
 def list_handlers(consumer: Consumer[Session], async_consumer: AsyncConsumer[AsyncSession]) -> None:

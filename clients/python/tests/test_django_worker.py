@@ -69,6 +69,7 @@ def test_a_failed_callback_spares_the_batchs_other_events(work, queue, caplog):
     work(handler, events=3, batch=3)
     assert counts(queue.db) == (2, 0)
     assert [event_id in caplog.text for event_id in ids] == [True, False, False]
+    assert [record.exc_info[0] for record in caplog.records if record.levelname == "ERROR"] == [ZeroDivisionError]
 
 
 def test_the_command_prints_the_reason_of_a_pause(work, queue, capsys):

@@ -131,7 +131,7 @@ def test_each_call_has_a_span_and_a_duration(is_async, url):
     assert found == [expected, expected | {"error.type": "ZeroDivisionError"}]
 
 
-def test_a_handler_without_a_transaction_has_a_span_but_no_middleware():
+def test_a_handler_without_a_transaction_has_a_span_but_no_middleware_that_takes_one():
     exporter = InMemorySpanExporter()
     tracers = TracerProvider()
     tracers.add_span_processor(SimpleSpanProcessor(exporter))
@@ -144,3 +144,34 @@ def test_a_handler_without_a_transaction_has_a_span_but_no_middleware():
 
     handle(worker, None, Event("order", 1, "raw"))
     assert (calls, len(exporter.get_finished_spans())) == (["handler"], 1)
+
+
+@pytest.mark.parametrize("has_transaction", [False, True])
+@pytest.mark.parametrize("is_async", [False, True])
+def test_middleware_without_a_transaction_wraps_both_kinds(is_async: bool, has_transaction: bool, url: str) -> None:
+    calls = []
+
+    def handler(*_: object) -> None:
+        calls.append("handler")
+
+    async def handler_async(*_: object) -> None:
+        handler()
+
+    worker = new_worker(url, is_async)
+    worker.on("raw", without_transaction=not has_transaction)(handler_async if is_async else handler)
+    worker.middleware(without_transaction=True)(lambda event, call_next: calls.append("outer") or call_next())
+    worker.middleware(lambda tx, event, call_next: calls.append("tx") or call_next())
+    worker.middleware(without_transaction=True)(lambda event, call_next: calls.append(event.event_type) or call_next())
+
+    deliver(url, worker, 1)
+    assert calls == (["outer", "tx", "raw", "handler"] if has_transaction else ["outer", "raw", "handler"])
+
+
+def test_a_list_handler_refuses_middleware_without_a_transaction() -> None:
+    for order in [list, reversed]:
+        worker = Consumer(postbox.psycopg.database("unused"), "billing")
+        first, second = order([worker.on_batch("raw"), worker.middleware(without_transaction=True)])
+
+        first(print)
+        with pytest.raises(ValueError, match="cannot wrap a handler that takes a list"):
+            second(print)

@@ -99,7 +99,8 @@ async def sqlalchemy(url: str, has_session: bool = True) -> Adapter:
     if not has_session:
         return Adapter(False, engine.begin, engine.connect, _run_text, database(engine), engine)
     sessions = sessionmaker(engine)
-    return Adapter(False, sessions.begin, sessions, _run_text, database(sessions), engine)
+    unbegun = sessionmaker(engine, autobegin=False)  # any other session begins a transaction by itself
+    return Adapter(False, sessions.begin, unbegun, _run_text, database(sessions), engine)
 
 
 async def sqlalchemy_async_session(url: str) -> Adapter:
@@ -115,7 +116,8 @@ async def sqlalchemy_async_session(url: str) -> Adapter:
     url = url.replace("postgres:", "postgresql+asyncpg:", 1)
     engine = create_async_engine(url, connect_args=unprepared if POOLER else {}, **ENGINE_POOL)
     sessions = async_sessionmaker(engine)
-    return Adapter(True, sessions.begin, sessions, _run_text, async_database(sessions), engine)
+    unbegun = async_sessionmaker(engine, autobegin=False)  # any other session begins a transaction by itself
+    return Adapter(True, sessions.begin, unbegun, _run_text, async_database(sessions), engine)
 
 
 async def sqlalchemy_async_connection(url: str) -> Adapter:

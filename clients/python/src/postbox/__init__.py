@@ -27,6 +27,7 @@ from postbox._event import Event, ReceivedEvent, TypedEvent
 from postbox._inbox import AsyncInbox, Inbox
 from postbox._message import decode
 from postbox._outbox import AsyncOutbox, Outbox
+from postbox._schedule import Schedule
 from postbox._schema import schema_sql, setup_sql
 from postbox._signature import verify
 from postbox._transaction import AsyncTransaction, Transaction
@@ -55,6 +56,7 @@ __all__ = [
     "PostboxError",
     "ReceivedEvent",
     "RetryPolicy",
+    "Schedule",
     "SequenceConflict",
     "Transaction",
     "TryLater",

@@ -39,11 +39,11 @@ def arguments_of(given: Event | TypedEvent) -> Arguments:
     if (event.payload is not None) + (event.json_text is not None) + (event.binary is not None) > 1:
         raise InvalidEvent("the event has two payloads; hint: set only one of payload, json_text and binary")
     if event.payload is not None:
-        arguments["payload"] = _text(_json.dumps(event.payload), "payload")
+        arguments["payload"] = checked_text(_json.dumps(event.payload), "payload")
     elif event.json_text is not None:
         if event is given:
             _json.check(event.json_text)
-        arguments["payload"] = _text(event.json_text, "payload")
+        arguments["payload"] = checked_text(event.json_text, "payload")
     elif event.binary is not None:
         arguments["payload_binary"] = event.binary if type(event.binary) is bytes else bytes(memoryview(event.binary))
     if headers := with_context(event.headers):
@@ -78,20 +78,23 @@ def arguments_of(given: Event | TypedEvent) -> Arguments:
 def with_defaults(arguments: Arguments, payload_bytes_max: int) -> Arguments:
     """Does the rest of the work of `postbox.publish`, for the databases that lack that function."""
     binary = arguments.get("payload_binary")
-    size = len(binary or arguments.get("payload", "").encode())
+    check_payload_size(len(binary or arguments.get("payload", "").encode()), payload_bytes_max)
+    content_type = "application/json" if binary is None else "application/octet-stream"
+    return {"event_id": _uuid7(), "schema_version": 1, "content_type": content_type, "headers": "{}", **arguments}
+
+
+def check_payload_size(size: int, payload_bytes_max: int) -> None:
     if size > payload_bytes_max:
         raise PayloadTooLarge(
             f"the payload is {size} bytes, over the limit of {payload_bytes_max}; hint: store large content elsewhere "
             "and publish a reference to it"
         )
-    content_type = "application/json" if binary is None else "application/octet-stream"
-    return {"event_id": _uuid7(), "schema_version": 1, "content_type": content_type, "headers": "{}", **arguments}
 
 
 def id_text(value: Id, field: str) -> str:
     """Refuses other types, because every id of `None` would become the same text."""
     if isinstance(value, str):
-        return _text(value, field)
+        return checked_text(value, field)
     if type(value) is int or isinstance(value, UUID):
         return str(value)
     hint = "hint: pass a string, an integer or a UUID, and flush a new row to get its id"
@@ -114,7 +117,7 @@ def milliseconds(microseconds: int | None) -> int | None:
     return None if microseconds is None else (microseconds + 999) // 1000
 
 
-def _text(value: str, field: str) -> str:
+def checked_text(value: str, field: str) -> str:
     if type(value) is not str:
         if not isinstance(value, str):
             raise InvalidEvent(f"the {field} has the type {type(value).__name__}; hint: pass a string")
@@ -127,15 +130,15 @@ def _text(value: str, field: str) -> str:
 def _name(value: str, field: str) -> str:
     if not value:
         raise InvalidEvent(f"the {field} is empty")
-    return _text(value, field)
+    return checked_text(value, field)
 
 
 def _check_header(name: str, value: str) -> None:
-    if not _HEADER_NAME.fullmatch(_text(name, "header name")):
+    if not _HEADER_NAME.fullmatch(checked_text(name, "header name")):
         problem = "the name is not an HTTP token; hint: use ASCII letters, digits, `-`, `_` and `.`"
     elif _HEADER_RESERVED.fullmatch(name.lower().replace("-", "_")):
         problem = "the name is reserved by postbox; hint: choose another name"
-    elif "\n" in _text(value, f"header {name!r}") or "\r" in value:
+    elif "\n" in checked_text(value, f"header {name!r}") or "\r" in value:
         problem = "the value contains a line break; hint: remove or encode it"
     else:
         return

@@ -1,7 +1,8 @@
 """An executor for each driver. Each refuses a connection outside a transaction, without a round trip.
 
 A connection that would begin a transaction implicitly is refused too. Publishing after the commit would otherwise look
-like success, and the event would be rolled back when the connection closes.
+like success, and the event would be rolled back when the connection closes. SQLAlchemy's sessions are the exception,
+because applications rarely call their `begin`. `_unfinished` reports such a rollback in a session.
 
 The drivers are optional, so this module imports them only once it has been given one of their objects.
 """
@@ -213,11 +214,21 @@ def _is_before_flush(session: Any) -> bool:
     return bool(private("sqlalchemy", session, "_transaction").origin.name != "SUBTRANSACTION")
 
 
+def _autobegin(session: Any, hint: str) -> None:
+    """Begins a transaction in a blocking session that has none, as a query would. That needs no round trip."""
+    if session.in_transaction():
+        return
+
+    is_handlers = hasattr(session, "_postbox_guard")  # only the consumer begins the transaction of such a session
+    if is_handlers or not session.autobegin:
+        raise _outside(hint)
+    _unfinished.begun_by_postbox.add(private("sqlalchemy", session, "_autobegin_t")())
+
+
 class SQLAlchemySession(SQLAlchemy):
     def __init__(self, session: Any) -> None:
         session = session() if _is_scoped(session) else session
-        if not session.in_transaction():
-            raise _outside("use `with session.begin():`")
+        _autobegin(session, "use `with session.begin():`")
         # Pending updates must lock their rows before the event is written, or its aggregate's order is not kept.
         if not private("sqlalchemy", session, "_flushing"):
             session.flush()
@@ -253,13 +264,18 @@ class AsyncSQLAlchemy(SQLAlchemy, AsyncExecutor):
 class AsyncSQLAlchemySession(AsyncSQLAlchemy):
     def __init__(self, session: Any) -> None:
         self.session = session() if _is_scoped(session) else session
+        _autobegin(self.session.sync_session, "use `async with session.begin():`")
         self.transaction = self.session.sync_session.get_transaction()
-        if self.transaction is None:
-            raise _outside("use `async with session.begin():`")
 
     async def prepare(self) -> None:
         await self.session.flush()  # for the same reason as in a blocking session
         super().__init__(await self.session.connection())
+
+    def after_publish(self) -> None:
+        # An async session closes in a task of its own, which cannot see whether an exception explains the rollback.
+        # So only the transactions that may follow the application's last commit are watched.
+        if self.transaction in _unfinished.begun_by_postbox:
+            _unfinished.watch(self.session.sync_session)
 
     def spoil(self) -> None:
         from sqlalchemy import event

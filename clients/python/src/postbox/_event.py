@@ -1,5 +1,6 @@
 """Events as a publisher writes them, and as a consumer receives them."""
 
+import inspect
 from collections.abc import Mapping
 from dataclasses import KW_ONLY, dataclass, field
 from datetime import UTC, datetime, timedelta
@@ -21,7 +22,7 @@ class Declaration(NamedTuple):
 
 
 class TypedEvent:
-    """The base class of a dataclass or Pydantic model that is an event. Its fields are the JSON payload.
+    """The base class of a dataclass, Pydantic model or SQLModel that is an event. Its fields are the JSON payload.
 
         @dataclass
         class OrderPlaced(postbox.TypedEvent, event_type="order.placed", aggregate_type="order", aggregate_id="id"):
@@ -44,11 +45,34 @@ class TypedEvent:
         **others: Any,
     ) -> None:
         super().__init_subclass__(**others)
+
+        written = _class_keywords(cls)
+        event_type = event_type or written.get("event_type", "")
+        aggregate_type = aggregate_type or written.get("aggregate_type", "")
+        aggregate_id = aggregate_id or written.get("aggregate_id", "")
+        schema_version = written.get("schema_version", 1) if schema_version == 1 else schema_version
+
         if event_type and aggregate_type and aggregate_id:
             declaration = Declaration(event_type, aggregate_type, attrgetter(aggregate_id), schema_version)
             type.__setattr__(cls, "__postbox__", declaration)
         elif event_type or aggregate_type or aggregate_id or schema_version != 1:
             raise TypeError(f"{cls.__name__} needs all of the keywords event_type, aggregate_type and aggregate_id")
+
+
+def _class_keywords(cls: type) -> Mapping[str, Any]:
+    """The keywords of the class statement that is creating `cls`, as its metaclass got them.
+
+    SQLModel's metaclass passes only its own keywords on to `__init_subclass__`, and has no hook for the others.
+    """
+    code = getattr(type(cls).__new__, "__code__", None)
+    frame = inspect.currentframe() if code else None
+    while frame is not None and frame.f_code is not code:
+        frame = frame.f_back
+
+    if frame is None:
+        return {}
+    arguments = inspect.getargvalues(frame)
+    return dict(arguments.locals[arguments.keywords]) if arguments.keywords else {}
 
 
 def declaration_of(cls: type) -> Declaration:

@@ -43,7 +43,7 @@ _INSERT_AFTER = _insert_sql("utc_timestamp(6)")
 _INSERT_AT = _insert_sql("TIMESTAMP '1970-01-01 00:00:00.000000'")
 
 
-def _encoded(values: Iterable[object]) -> list[object]:
+def encoded(values: Iterable[object]) -> list[object]:
     """Text travels as UTF-8 bytes, because a connection with another character set would corrupt it."""
     return [value.encode() if isinstance(value, str) else value for value in values]
 
@@ -68,7 +68,7 @@ async def publish(db: Executor, schema: str, events: list[Arguments], payload_by
     for event in events:
         await _use_seq(db, schema, event)
         sql, time = (_INSERT_AFTER, "delay_us") if "delay_us" in event else (_INSERT_AT, "available_us")
-        await db.run(schema, "outbox", sql, _encoded(map(event.get, (*_COLUMNS, time))))
+        await db.run(schema, "outbox", sql, encoded(map(event.get, (*_COLUMNS, time))))
     return event_ids
 
 
@@ -109,7 +109,7 @@ async def check_owner(db: Executor, schema: str, consumer: str | None) -> None:
     It also fails if the check cannot run, unless the outbox is older than the procedure or the schema has no outbox.
     """
     try:
-        await db.run(schema, "outbox", "CALL @check_owner(database(), ?)", _encoded([consumer]))
+        await db.run(schema, "outbox", "CALL @check_owner(database(), ?)", encoded([consumer]))
     except Exception as error:
         if denial := procedure_denial(error):
             raise OwnerUnknown(f"{denial}; hint: {_OWNER_HINT}", sqlstate(error) or None) from error
@@ -129,16 +129,16 @@ async def next_seq(db: Executor, schema: str, aggregate: tuple[str, str]) -> Any
 
 
 async def once(db: Executor, schema: str, consumer: str, event_id: str) -> Any:
-    rows, _ = await db.run(schema, "inbox", "SELECT @accept_any(?, ?) AS result", _encoded([consumer, event_id]))
+    rows, _ = await db.run(schema, "inbox", "SELECT @accept_any(?, ?) AS result", encoded([consumer, event_id]))
     return rows[0][0]
 
 
 async def in_order(db: Executor, schema: str, key: tuple[str, str, str], seq: int, event_id: str) -> Any:
     sql = "SELECT @accept_in_order(?, ?, ?, ?, @to_event_id(?)) AS result"
-    rows, _ = await db.run(schema, "inbox", sql, _encoded([*key, seq, event_id]), checks_sequence=True)
+    rows, _ = await db.run(schema, "inbox", sql, encoded([*key, seq, event_id]), checks_sequence=True)
     return rows[0][0]
 
 
 async def newer(db: Executor, schema: str, key: tuple[str, str, str], seq: int) -> Any:
-    rows, _ = await db.run(schema, "inbox", "SELECT @accept_newer(?, ?, ?, ?) AS result", _encoded([*key, seq]))
+    rows, _ = await db.run(schema, "inbox", "SELECT @accept_newer(?, ?, ?, ?) AS result", encoded([*key, seq]))
     return rows[0][0]

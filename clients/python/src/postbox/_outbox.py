@@ -1,13 +1,14 @@
 """The publisher's API."""
 
-from collections.abc import Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
-from postbox import _django_aliases, _json, _mysql, _postgres
+from postbox import _django_aliases, _json, _mysql, _postgres, _schedule
 from postbox._arguments import Arguments, arguments_of, id_text
 from postbox._dialects import STATEMENTS, require_postgres
 from postbox._event import Event, Id, TypedEvent
 from postbox._executor import Executor, run_blocking
+from postbox._schedule import Schedule
 from postbox._transaction import AsyncTransaction, Transaction, attach, call_async
 
 # Most brokers limit a message to about 1 MB. This leaves 16 KiB of that for the envelope and the headers.
@@ -47,6 +48,22 @@ class _Outbox:
         await self._check_owner(db)
         return int(await STATEMENTS[db.dialect].next_seq(db, self._schema, aggregate))
 
+    async def _store_schedule(self, db: Executor, schedule: Schedule) -> None:
+        await self._change_schedule(db, lambda: _schedule.store(db, self._schema, schedule, self._payload_bytes_max))
+
+    async def _remove_schedule(self, db: Executor, name: str) -> None:
+        await self._change_schedule(db, lambda: _schedule.remove(db, self._schema, name))
+
+    async def _change_schedule(self, db: Executor, change: Callable[[], Awaitable[None]]) -> None:
+        """A schedule must commit with the application's data, so it gets the same checks as an event."""
+        if db.dialect == "sqlite":
+            raise _schedule.unsupported("SQLite")
+
+        await self._check_owner(db)
+        with db.publishing():
+            await change()
+        db.after_publish()
+
     async def _check_owner(self, db: Executor) -> None:
         if self._must_check_owner and db.dialect == "mysql":
             await _mysql.check_owner(db, self._schema, None)
@@ -67,6 +84,7 @@ class Outbox(_Outbox):
             outbox.publish(connection, OrderPlaced(42, 10))
 
     Every method raises `NotInTransaction` if `tx` has not begun a transaction, and `NotInstalled` without the schema.
+    A session of SQLAlchemy begins its transaction by itself, as it does for a query.
     """
 
     def publish(self, tx: Transaction, event: Event | TypedEvent) -> str:
@@ -83,6 +101,18 @@ class Outbox(_Outbox):
     def next_seq(self, tx: Transaction, aggregate_type: str, aggregate_id: Id) -> int:
         """Returns the aggregate's next `aggregate_seq`, from 1. Its other callers wait until `tx` ends."""
         return run_blocking(self._next_seq(attach(tx), aggregate_type, aggregate_id))
+
+    def store_schedule(self, tx: Transaction, schedule: Schedule) -> None:
+        """Adds the schedule, or replaces the one with its name, if `tx` commits. Needs PostgreSQL or MySQL.
+
+        Raises `InvalidEvent` or `PayloadTooLarge` as `publish` does, and `PostboxError` with the SQLSTATE PB012 if the
+        database refuses a field.
+        """
+        run_blocking(self._store_schedule(attach(tx), schedule))
+
+    def remove_schedule(self, tx: Transaction, name: str) -> None:
+        """Removes the schedule if `tx` commits. Does nothing if no schedule has this name."""
+        run_blocking(self._remove_schedule(attach(tx), name))
 
     def audit(self, tx: Transaction, entity: str, id: Id, action: str, data: object = None) -> None:
         """Appends an entry to the audit trail, with `data` as JSON. Needs PostgreSQL and `postbox migrate audit`."""
@@ -103,6 +133,14 @@ class AsyncOutbox(_Outbox):
     def next_seq(self, tx: AsyncTransaction, aggregate_type: str, aggregate_id: Id) -> Coroutine[Any, Any, int]:
         """See `Outbox.next_seq`."""
         return call_async(tx, lambda db: self._next_seq(db, aggregate_type, aggregate_id))
+
+    def store_schedule(self, tx: AsyncTransaction, schedule: Schedule) -> Coroutine[Any, Any, None]:
+        """See `Outbox.store_schedule`."""
+        return call_async(tx, lambda db: self._store_schedule(db, schedule))
+
+    def remove_schedule(self, tx: AsyncTransaction, name: str) -> Coroutine[Any, Any, None]:
+        """See `Outbox.remove_schedule`."""
+        return call_async(tx, lambda db: self._remove_schedule(db, name))
 
     def audit(
         self, tx: AsyncTransaction, entity: str, id: Id, action: str, data: object = None

@@ -14,9 +14,18 @@ def is_model(cls: object) -> bool:
     return pydantic is not None and isinstance(cls, type) and issubclass(cls, pydantic.BaseModel)
 
 
+def _is_table(cls: Any) -> bool:
+    """Whether the class is a SQLModel with `table=True`."""
+    return cls.model_config.get("table") is True
+
+
 def dumps(model: Any) -> str:
     """Reads the result back, because Pydantic silently writes NaN as null, masks secrets and drops subclass fields."""
     cls = type(model)
+    if _is_table(cls):
+        for name in cls.model_fields:
+            getattr(model, name)  # loads an attribute that SQLAlchemy has expired, which Pydantic would omit
+
     try:
         text: str = model.model_dump_json(by_alias=True, round_trip=True, warnings="error")
     except ValueError as error:
@@ -36,6 +45,8 @@ def loads(cls: Any, text: str | bytes) -> Any:
     from pydantic import ValidationError
 
     try:
+        if _is_table(cls):  # its `model_validate_json` neither checks nor converts the values
+            return cls.model_validate(_json.loads(text))
         return cls.model_validate_json(text)
     except ValidationError as error:
         problems = (f"{'.'.join(map(str, one['loc'])) or 'the payload'} ({one['type']})" for one in error.errors())

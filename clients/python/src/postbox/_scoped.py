@@ -9,6 +9,7 @@ from sqlalchemy import event
 from sqlalchemy.engine import Connection
 from sqlalchemy.orm import Session
 
+from postbox import _unfinished
 from postbox._beside import is_outside, is_write
 from postbox._call_site import place
 from postbox._database import Scope
@@ -50,7 +51,7 @@ class _OwnSession:
     def check_committed(self) -> None:
         session = self._session
         is_pending = session and (session.new or session.deleted or any(map(session.is_modified, session.dirty)))
-        if is_pending or self._has_written:
+        if is_pending or self._has_written or (session and _unfinished.has_events(session)):
             raise PostboxError(
                 f"the changes in the session at {self._place} are lost, because postbox commits only a handler's "
                 "transaction; hint: call commit()"

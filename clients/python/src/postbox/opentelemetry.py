@@ -14,7 +14,7 @@ from postbox._context import trace_headers
 from postbox._event import ReceivedEvent
 from postbox._inspection import describe, is_a, printable
 from postbox._worker.consumer import AnyConsumer, AsyncConsumer
-from postbox._worker.handlers import Call
+from postbox._worker.handlers import Call, Middleware
 
 __all__ = ["instrument"]
 
@@ -41,7 +41,7 @@ def instrument(
     telemetry = _Telemetry(consumer._settings.consumer, tracer, meter)
 
     middleware = telemetry.around_async if isinstance(consumer, AsyncConsumer) else telemetry.around
-    consumer._handlers.add_middleware(middleware, is_applications=False)
+    consumer._handlers.add_middleware(Middleware(middleware, "call"))
 
 
 def _subject_of(call: Call) -> dict[str, str | int]:
@@ -70,11 +70,11 @@ class _Telemetry:
         options: dict[str, Any] = {_BUCKETS_OPTION: _BUCKETS_S} if takes_buckets else {}
         self._duration = meter.create_histogram("messaging.process.duration", "s", "A handler's duration", **options)
 
-    def around(self, _tx: object, call: Call, call_next: Callable[[], None]) -> None:
+    def around(self, call: Call, call_next: Callable[[], None]) -> None:
         with self._measured(call):
             call_next()
 
-    async def around_async(self, _tx: object, call: Call, call_next: Callable[[], Awaitable[None]]) -> None:
+    async def around_async(self, call: Call, call_next: Callable[[], Awaitable[None]]) -> None:
         with self._measured(call):
             await call_next()
 

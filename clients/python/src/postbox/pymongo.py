@@ -15,12 +15,23 @@ from postbox._errors import NotInTransaction
 from postbox._event import Event, Id, TypedEvent
 from postbox._mongodb import inbox_upsert, outbox_documents
 from postbox._outbox import PAYLOAD_BYTES_MAX
+from postbox._schedule import Schedule, unsupported
 from postbox._transaction import Pending
 
 __all__ = ["AsyncInbox", "AsyncOutbox", "Inbox", "Outbox"]
 
 
-class Outbox:
+class _WithoutSchedules:
+    def store_schedule(self, tx: object, schedule: Schedule) -> NoReturn:
+        """Raises `TypeError`, because schedules need PostgreSQL or MySQL."""
+        raise unsupported("MongoDB")
+
+    def remove_schedule(self, tx: object, name: str) -> NoReturn:
+        """Raises `TypeError`, because schedules need PostgreSQL or MySQL."""
+        raise unsupported("MongoDB")
+
+
+class Outbox(_WithoutSchedules):
     """Publishes events in your transactions, into a collection of `database`. Create it once and share it.
 
         outbox = postbox.pymongo.Outbox(client.shop)
@@ -57,7 +68,7 @@ class Outbox:
         return [document["_id"] for document in documents]
 
 
-class AsyncOutbox:
+class AsyncOutbox(_WithoutSchedules):
     """`Outbox` for `AsyncMongoClient`. If a result is dropped without `await`, the transaction fails to commit."""
 
     def __init__(

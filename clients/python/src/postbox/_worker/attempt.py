@@ -1,6 +1,7 @@
 """Applies one lease from its begin to its commit, on the thread or task of a slot."""
 
 import asyncio
+import logging
 import os
 import threading
 from collections import deque
@@ -17,7 +18,7 @@ from postbox._beside import Watch
 from postbox._borrowed import Borrowed
 from postbox._context import cancelled_by
 from postbox._database import AsyncDatabase, Link
-from postbox._errors import TryLater
+from postbox._errors import PauseConsumer, TryLater
 from postbox._event import ReceivedEvent
 from postbox._inspection import is_a, printable
 from postbox._repeats import repeating
@@ -151,7 +152,7 @@ class Attempt:
             self.events, context, callbacks = self.callbacks.popleft()
 
             if (error := await self._call(partial(_called, context, callbacks))) is not None:
-                self.warn_of_callback(error)
+                self.log_failed_callback(error)
                 have_succeeded = False
         return have_succeeded
 
@@ -206,12 +207,17 @@ class Attempt:
         self.warn("the shutdown's deadline has passed, so the handler is cancelled")
         return TryLater(timedelta(0), "the worker shut down before the handler returned")
 
-    def warn_of_callback(self, error: BaseException) -> None:
-        self.warn("the event is applied, but a callback failed after the commit", printable(error))
+    def log_failed_callback(self, error: BaseException) -> None:
+        is_failure = not is_a(error, TryLater) and not is_a(error, PauseConsumer)  # a shutdown cancels with `TryLater`
+        level = logging.ERROR if is_failure else logging.WARNING
+        self._log(level, "the event is applied, but a callback failed after the commit", printable(error))
 
-    def warn(self, message: str, error: BaseException | None = None) -> None:
+    def warn(self, message: str) -> None:
+        self._log(logging.WARNING, message)
+
+    def _log(self, level: int, message: str, error: BaseException | None = None) -> None:
         consumer = self._run.settings.consumer
-        log.warning("consumer %s, %s: %s", consumer, name_of(self.events), message, exc_info=error)
+        log.log(level, "consumer %s, %s: %s", consumer, name_of(self.events), message, exc_info=error)
 
 
 async def _called(context: Context, function: Callable[[], None]) -> None:

@@ -15,7 +15,7 @@ from postbox._database import AsyncDatabase, Database
 from postbox._declaration import RetryPolicy
 from postbox._event import ReceivedEvent, TypedEvent, declaration_of
 from postbox._worker.greenlets import private_event_loop
-from postbox._worker.handlers import Handler, Handlers, Key
+from postbox._worker.handlers import Handler, Handlers, Key, Middleware
 from postbox._worker.run import Run
 from postbox._worker.settings import Settings
 from postbox._worker.signals import stopping_on_signals
@@ -162,8 +162,9 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         back and uses an attempt, unless it is `TryLater`, `PauseConsumer`, a serialization failure or a deadlock.
         `PermanentError` makes the event dead at once. `tx` works only until the handler ends.
 
-        With `without_transaction`, the handler gets no `tx`, and runs without a connection and without middleware. It
-        can run again after it has succeeded, so give `event.event_id` to the other service as an idempotency key.
+        With `without_transaction`, the handler gets no `tx`, and runs without a connection. Only middleware that also
+        has `without_transaction` wraps it. It can run again after it has succeeded, so give `event.event_id` to the
+        other service as an idempotency key.
 
         When `postbox consumers rebuild` repeats an event, `publish` in `tx` stores nothing, and a handler without a
         transaction is not called.
@@ -296,17 +297,36 @@ class _Consumer[Tx, Source: Database[Any] | AsyncDatabase[Any], Result]:
         if self._runs:
             raise RuntimeError("the consumer has declared its event types; hint: add all handlers before `run`")
 
+    @overload
     def middleware(
         self, middleware: Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]
-    ) -> Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]:
+    ) -> Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]: ...
+
+    @overload
+    def middleware(
+        self, *, without_transaction: Literal[False] = False
+    ) -> _Decorator[Callable[[Tx, ReceivedEvent, Callable[[], Result]], Result]]: ...
+
+    @overload
+    def middleware(
+        self, *, without_transaction: Literal[True]
+    ) -> _Decorator[Callable[[ReceivedEvent, Callable[[], Result]], Result]]: ...
+
+    def middleware(self, middleware: Any = None, *, without_transaction: bool = False) -> Any:
         """A decorator for a function that wraps each handler call, inside its transaction. The first is the outermost.
 
-        The function takes `(tx, event, call_next)`. It may raise another error than the handler's, but not suppress it.
-        A second call of `call_next` raises an error, and does not run the handler again. A handler that takes a
-        list cannot have middleware.
+        The function takes `(tx, event, call_next)`, and is skipped for a handler without a transaction. With
+        `@consumer.middleware(without_transaction=True)`, it takes `(event, call_next)` and wraps both kinds of handler.
+
+        The function may raise another error than the handler's, but not suppress it. A second call of `call_next`
+        raises an error, and does not run the handler again. A handler that takes a list cannot have middleware.
         """
-        self._handlers.add_middleware(middleware)
-        return middleware
+
+        def register(function: Any) -> Any:
+            self._handlers.add_middleware(Middleware(function, "event" if without_transaction else "tx_and_event"))
+            return function
+
+        return register if middleware is None else register(middleware)
 
     def stop(self) -> None:
         """Makes `run` return once the running handlers have finished, or were cancelled after `shutdown_timeout`.

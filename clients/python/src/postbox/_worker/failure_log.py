@@ -2,6 +2,7 @@
 
 Failures are similar if they share the event type, the error's class, the outcome, and the message apart from words with
 digits. The first three in a minute are logged, and one line counts the rest when the minute or the worker ends.
+Every line carries an exception, which error trackers need.
 """
 
 import logging
@@ -9,6 +10,7 @@ import re
 import traceback
 from collections import Counter
 from collections.abc import Sequence
+from enum import Enum, auto
 from math import inf
 from typing import NamedTuple
 
@@ -24,8 +26,15 @@ _TEXT_CHARS_MAX = 1_000
 _log = logging.getLogger("postbox")
 
 
+class Severity(Enum):
+    NOTICE = auto()
+    """No handler has failed, or the events run again one by one, which reports the failure. Logged as a warning."""
+    FAILED = auto()
+    DEAD = auto()
+
+
 class _Key(NamedTuple):
-    is_dead: bool
+    severity: Severity
     event_type: str = "*"
     error_class: str = ""
     pattern: str = ""
@@ -43,11 +52,11 @@ class FailureLog:
         self._hint = f"hint: fix the cause, and run `postbox events retry --consumer {name}`"
         self._consumer = _one_line(consumer)
         self._counts: Counter[_Key] = Counter()
-        self._last_messages: dict[_Key, str] = {}
+        self._last_unlogged: dict[_Key, tuple[str, BaseException]] = {}
         self._ends_at = inf
 
     def add(
-        self, events: Sequence[ReceivedEvent], message: str, error: BaseException | None, is_dead: bool, now: float
+        self, events: Sequence[ReceivedEvent], message: str, error: BaseException, severity: Severity, now: float
     ) -> None:
         event = events[0]
         self.tick(now)
@@ -56,17 +65,17 @@ class FailureLog:
         message = _one_line(message)
         event_type = _one_line(event.event_type)
         pattern = "".join(word for word in message.split() if not re.search("[0-9]", word))
-        key = self._bounded(_Key(is_dead, event_type, type(error).__name__, pattern))
+        key = self._bounded(_Key(severity, event_type, type(error).__name__, pattern))
         self._counts[key] += 1
-        self._last_messages[key] = message
         if self._counts[key] > _LOGGED_MAX:
+            self._last_unlogged[key] = (message, error)
             return
 
         aggregate = _one_line(f"{event.aggregate_type}/{event.aggregate_id}")
         subject = f"{name_of(events)}, type {event_type}, aggregate {aggregate}, attempt {event.attempts + 1}"
-        if is_dead:
+        if severity is Severity.DEAD:
             message += f"; the event is dead; {self._hint}"
-        self._write(is_dead, subject, message, error if self._counts[key] == 1 else None)
+        self._write(severity, subject, message, error)
 
     def tick(self, now: float) -> None:
         """Writes the counts if the minute has ended."""
@@ -74,37 +83,33 @@ class FailureLog:
             self.flush()
 
     def flush(self) -> None:
-        for key, count in self._counts.items():
-            if count <= _LOGGED_MAX:
-                continue
-
-            message = f"{count - _LOGGED_MAX} more failures within a minute, the last with: {self._last_messages[key]}"
-            if key.is_dead:
+        for key, (last_message, error) in self._last_unlogged.items():
+            message = f"{self._counts[key] - _LOGGED_MAX} more failures within a minute, the last with: {last_message}"
+            if key.severity is Severity.DEAD:
                 message += f"; their events are dead; {self._hint}"
-            self._write(key.is_dead, f"type {key.event_type}", message, None)
+            self._write(key.severity, f"type {key.event_type}", message, error)
 
         self._counts.clear()
-        self._last_messages.clear()
+        self._last_unlogged.clear()
         self._ends_at = inf
 
     def _bounded(self, key: _Key) -> _Key:
         if len(self._counts) >= _GROUPS_MAX and key not in self._counts:
             key = key._replace(pattern="")
         if len(self._counts) >= 2 * _GROUPS_MAX and key not in self._counts:
-            key = _Key(key.is_dead)
+            key = _Key(key.severity)
         return key
 
-    def _write(self, is_dead: bool, subject: str, message: str, error: BaseException | None) -> None:
-        level = logging.ERROR if is_dead else logging.WARNING
+    def _write(self, severity: Severity, subject: str, message: str, error: BaseException) -> None:
+        level = logging.WARNING if severity is Severity.NOTICE else logging.ERROR
         if not _log.isEnabledFor(level):
             return
 
         values = (self._consumer, subject, message)
         record = _log.makeRecord(_log.name, level, __file__, 0, "consumer %s, %s: %s", values, None)
-        if error is not None:
-            error = printable(error)
-            record.exc_info = (type(error), error, error.__traceback__)
-            record.exc_text = _traceback_of(error)  # what formatters print
+        error = printable(error)
+        record.exc_info = (type(error), error, error.__traceback__)
+        record.exc_text = _traceback_of(error)  # what formatters print
         _log.handle(record)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextvars import copy_context
 from dataclasses import dataclass
 from functools import partial
-from typing import Any
+from typing import Any, Literal, NamedTuple
 
 from postbox._call_site import warn_once
 from postbox._context import Continuation
@@ -51,12 +51,17 @@ class Call:
     elements: list[object] | None = None
 
 
+class Middleware(NamedTuple):
+    function: Callable[..., Any]
+    # What the function takes before `call_next`. Only the library's own middleware takes the `Call`.
+    takes: Literal["tx_and_event", "event", "call"]
+
+
 class Handlers:
     def __init__(self, is_async: bool) -> None:
         self._is_async = is_async
         self._handlers: dict[Key, Handler] = {}
-        # Each function, and whether it is the application's. Such middleware needs a transaction and a single event.
-        self._middleware: list[tuple[Callable[..., Any], bool]] = []
+        self._middleware: list[Middleware] = []
         self.has_any_with_transaction = False
         self.takes_lists = False
 
@@ -74,20 +79,19 @@ class Handlers:
         """All entries have the same function, and each has the class of its own event type."""
         if self._handlers:
             raise ValueError(_LIST_IS_ALONE)
-        if any(is_applications for _, is_applications in self._middleware):
+        if any(middleware.takes != "call" for middleware in self._middleware):
             raise ValueError(_LIST_HAS_NO_MIDDLEWARE)
 
         for key, handler in handlers.items():
             self.add(key, handler)
         self.takes_lists = True
 
-    def add_middleware(self, middleware: Callable[..., Any], is_applications: bool = True) -> None:
-        """The library's own middleware gets the `Call` in place of the event."""
-        if is_applications and self.takes_lists:
+    def add_middleware(self, middleware: Middleware) -> None:
+        if middleware.takes != "call" and self.takes_lists:
             raise ValueError(_LIST_HAS_NO_MIDDLEWARE)
 
-        self._check_kind(middleware)
-        self._middleware.append((middleware, is_applications))
+        self._check_kind(middleware.function)
+        self._middleware.append(middleware)
 
     def needs_transaction(self, event: ReceivedEvent) -> bool:
         if self.takes_lists:
@@ -130,9 +134,11 @@ class Handlers:
         handler = self._find(event)
 
         inner: _Inner = partial(self._call_handler, handler, tx, call)
-        for middleware, is_applications in reversed(self._middleware):
-            if handler.has_transaction or not is_applications:
-                inner = partial(self._around, partial(middleware, tx, event if is_applications else call), inner)
+        for function, takes in reversed(self._middleware):
+            if takes != "tx_and_event":
+                inner = partial(self._around, partial(function, event if takes == "event" else call), inner)
+            elif handler.has_transaction:
+                inner = partial(self._around, partial(function, tx, event), inner)
 
         # A list continues the trace and the correlation id of none of its events.
         with Continuation({} if self.takes_lists else event.headers):

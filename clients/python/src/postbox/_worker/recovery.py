@@ -8,6 +8,7 @@ from time import monotonic
 from postbox._sqlstate import is_conflict, is_read_only, is_rolled_back, sqlstate
 from postbox._worker.attempt import Attempt
 from postbox._worker.failure import Failure, Verdict, failure_of, is_fatal
+from postbox._worker.failure_log import Severity
 from postbox._worker.lines import Line
 from postbox._worker.run import Run
 from postbox._worker.settings import OUTAGE_PAUSE_MAX_S, PAUSE_MIN_S
@@ -54,7 +55,7 @@ class Recovery:
 
     def _drop_callbacks(self, error: BaseException) -> None:
         attempt = self._attempt
-        attempt.warn_of_callback(error)
+        attempt.log_failed_callback(error)
 
         for events, _, _ in attempt.callbacks:
             attempt.events = events
@@ -148,5 +149,12 @@ class Recovery:
         if verdict.note:
             message += f"; {verdict.note}"
 
-        error = None if failure.kind == "unhandled" else failure.error
-        self._run.failure_log.add(self._attempt.events, message, error, verdict.is_dead, monotonic())
+        severity = self._severity_of(failure, verdict)
+        self._run.failure_log.add(self._attempt.events, message, failure.error, severity, monotonic())
+
+    def _severity_of(self, failure: Failure, verdict: Verdict) -> Severity:
+        if verdict.is_dead:
+            return Severity.DEAD
+
+        is_batch = len(self._attempt.lease.events) > 1
+        return Severity.NOTICE if is_batch or failure.kind in ("later", "pause", "not_begun") else Severity.FAILED
