@@ -23,8 +23,6 @@ pub use token::{AuthError, Token, TokenFuture, TokenProvider};
 impl TokenSource {
     /// Creates a source of OIDC tokens, without contacting the provider.
     ///
-    /// If the process has no default rustls crypto provider yet, this installs `ring`.
-    ///
     /// # Errors
     /// An option is invalid, a file cannot be read, or the build lacks the `kafka-oidc` feature.
     pub fn oidc(config: &OidcConfig) -> Result<TokenSource, AuthError> {

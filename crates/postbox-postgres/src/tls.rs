@@ -9,6 +9,7 @@ use super::verifier::{Trust, Verifier};
 use postbox_engine::SourceError;
 use postbox_input::{choice, text};
 use rustls::crypto::CryptoProvider;
+use rustls::crypto::aws_lc_rs::default_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
@@ -82,11 +83,11 @@ impl TlsOptions {
             // Only the loading of the certificates can fail, so the value of `checks_name` does not matter.
             self.trust(false)?;
         }
-        self.identity(&ring_provider()).map(drop)
+        self.identity(&default_provider()).map(drop)
     }
 
     pub(crate) fn client_config(&self, mode: TlsMode) -> Result<ClientConfig, SourceError> {
-        let provider = Arc::new(ring_provider());
+        let provider = Arc::new(default_provider());
         let trust = if mode == TlsMode::Require { None } else { Some(self.trust(mode == TlsMode::VerifyFull)?) };
         // Unlike rustls's verifier, this one can skip the host name or the whole chain, as the weaker modes require.
         let verifier = Verifier { algorithms: provider.signature_verification_algorithms, trust };
@@ -181,10 +182,4 @@ fn system_roots() -> RootCertStore {
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     *cached = Some((Instant::now(), roots.clone()));
     roots
-}
-
-/// Connections always use ring, regardless of the process's default crypto provider.
-#[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-pub(crate) fn ring_provider() -> CryptoProvider {
-    rustls::crypto::ring::default_provider()
 }

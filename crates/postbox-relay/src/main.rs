@@ -16,7 +16,5 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 pub static MALLOC_CONF: &[u8; 47] = b"narenas:1,dirty_decay_ms:1000,muzzy_decay_ms:0\0";
 
 fn main() -> ExitCode {
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    rustls::crypto::ring::default_provider().install_default().expect("no provider is installed before main");
     postbox_relay::cli::main()
 }

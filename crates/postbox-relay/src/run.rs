@@ -30,8 +30,8 @@ use tokio::task::JoinSet;
 /// releases the leases.
 ///
 /// The relay waits out database and broker outages, and logs them through `tracing`. It serves metrics only if
-/// `http.listen` names an address, and the dashboard only if `[dashboard]` exists.
-/// Before using TLS, install a rustls crypto provider.
+/// `http.listen` names an address, and the dashboard only if `[dashboard]` exists. If your program enables
+/// a second crypto provider of rustls besides aws-lc, install a default one first.
 ///
 /// # Errors
 /// No stream can start without an operator: the configuration is invalid, tables or privileges are missing, or the

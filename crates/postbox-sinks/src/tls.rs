@@ -55,8 +55,7 @@ impl TlsFiles<'_> {
 }
 
 fn builder_with_roots(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig, WantsClientCert>, String> {
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let builder =
         builder.with_safe_default_protocol_versions().map_err(|error| format!("cannot set up TLS: {error}"))?;
     Ok(builder.with_root_certificates(roots))
@@ -65,14 +64,6 @@ fn builder_with_roots(roots: RootCertStore) -> Result<ConfigBuilder<ClientConfig
 /// A configuration without roots, for an HTTP client that uses no TLS and would otherwise need the system's certificates.
 pub(crate) fn config_without_roots() -> Result<ClientConfig, String> {
     Ok(builder_with_roots(RootCertStore::empty())?.with_no_client_auth())
-}
-
-/// Checks that the process has a default crypto provider, for a library that panics without one.
-pub(crate) fn require_provider() -> Result<(), String> {
-    let hint = "call `rustls::crypto::ring::default_provider().install_default()` in main";
-    rustls::crypto::CryptoProvider::get_default()
-        .map(drop)
-        .ok_or_else(|| format!("no TLS provider is installed; hint: {hint}"))
 }
 
 fn private_key(file: &Path) -> Result<PrivateKeyDer<'static>, String> {

@@ -73,7 +73,7 @@ impl WebhookSink {
     /// Creates the sink without connecting.
     ///
     /// # Errors
-    /// An option is invalid, a file cannot be read, or the process has no default rustls crypto provider.
+    /// An option is invalid, or a file cannot be read.
     pub fn with_options(options: &WebhookOptions) -> Result<WebhookSink, BuildError> {
         let error = |message: String| BuildError::new("webhook", message);
         let url = options.url.as_ref().map(|text| address::check_url(text, options.allow_private)).transpose();

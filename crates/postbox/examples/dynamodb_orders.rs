@@ -21,7 +21,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
 
     // With the SDK's default features, `aws_config::load_from_env()` is enough.
-    let http = aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::Ring)).build_https();
+    let http = aws_smithy_http_client::Builder::new().tls_provider(Provider::Rustls(CryptoMode::AwsLc)).build_https();
     let config = Box::pin(aws_config::defaults(aws_config::BehaviorVersion::latest()).http_client(http).load()).await;
     let client = Client::new(&config);
     let outbox = Outbox::item_per_aggregate(outbox);

@@ -166,10 +166,6 @@ fn read_secret(config: &OidcConfig) -> Result<SecretString, AuthError> {
 }
 
 fn http_client(config: &OidcConfig, url: &Url) -> Result<reqwest::Client, AuthError> {
-    // reqwest panics without a crypto provider. This call fails harmlessly if the application has installed one.
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
-
     let mut client = reqwest::Client::builder()
         .redirect(reqwest::redirect::Policy::none()) // A redirect could send the secret to another host.
         .pool_max_idle_per_host(0) // Requests are minutes apart, so an idle connection would be stale.

@@ -4,7 +4,6 @@
 //! compares it itself. These tests show that this exception accepts nothing else.
 
 use super::{Trust, Verifier};
-use crate::tls::ring_provider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
 use rustls::{CertificateError, ClientConfig, ClientConnection, Error, RootCertStore, ServerConfig, ServerConnection};
@@ -43,7 +42,7 @@ impl Server {
         let root = chain.pop().unwrap();
         let key = PrivateKeyDer::from_pem_slice(&output.stdout).unwrap();
 
-        let config = ServerConfig::builder_with_provider(Arc::new(ring_provider()))
+        let config = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_no_client_auth()
@@ -81,7 +80,7 @@ fn verify_full(root: &CertificateDer<'static>) -> ClientConfig {
     // `own` lists the roots that come from the user's file, as opposed to the system's.
     let trust = Trust { roots, own: vec![root.clone()], checks_name: true };
 
-    let provider = Arc::new(ring_provider());
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let verifier = Verifier { algorithms: provider.signature_verification_algorithms, trust: Some(trust) };
     ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -55,8 +55,6 @@ impl link::Endpoint for Service {
         };
         let mut endpoint = self.endpoint.clone().http2_keep_alive_interval(PING_INTERVAL).http2_adaptive_window(true);
         if let Some(tls) = &self.tls {
-            // Without a default crypto provider in the process, the TLS setup would panic.
-            crate::tls::require_provider()?;
             endpoint = endpoint.tls_config(tls.clone()).map_err(unreachable)?;
         }
         let channel = endpoint.connect().await.map_err(unreachable)?;

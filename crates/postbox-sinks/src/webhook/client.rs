@@ -29,14 +29,6 @@ pub(super) struct Client {
 impl Client {
     pub(super) fn new(options: &WebhookOptions) -> Result<Client, BuildError> {
         let error = |message: String| BuildError::new("webhook", message);
-        if rustls::crypto::CryptoProvider::get_default().is_none() {
-            return Err(error(
-                "no TLS provider is installed; \
-                 hint: call `rustls::crypto::ring::default_provider().install_default()` in main"
-                    .into(),
-            ));
-        }
-
         let WebhookOptions { allow_private, connect_timeout, .. } = *options;
         let has_proxy = options.proxy.is_some();
         let mut http = reqwest::Client::builder()

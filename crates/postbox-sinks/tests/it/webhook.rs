@@ -218,8 +218,6 @@ fn serve(stream: &mut dyn Stream, requests: &Mutex<Vec<Request>>, replies: &[Rep
 }
 
 fn sink_with(url: &str, more: &str) -> WebhookSink {
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let _ = rustls::crypto::ring::default_provider().install_default(); // another test may have been first
     let secret = STANDARD.encode(KEY);
     let json = format!(r#"{{"url": "{url}", "secret": "whsec_{secret}"{more}}}"#);
     WebhookSink::new(&serde_json::from_str::<WebhookConfig>(&json).unwrap()).unwrap()
@@ -579,7 +577,7 @@ fn certificate(folder: &Path, name: &str, days: i32) -> Arc<rustls::ServerConfig
         CertificateDer::pem_file_iter(folder.join(format!("{name}.pem"))).unwrap().collect::<Result<_, _>>().unwrap();
     let key = PrivateKeyDer::from_pem_file(folder.join(format!("{name}.key"))).unwrap();
 
-    let provider = rustls::crypto::CryptoProvider::get_default().unwrap().clone();
+    let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let builder = rustls::ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions().unwrap();
     Arc::new(builder.with_no_client_auth().with_single_cert(chain, key).unwrap())
 }
@@ -594,8 +592,6 @@ fn tls_receiver(config: Arc<rustls::ServerConfig>) -> Receiver {
 #[cfg(feature = "server-tests")]
 #[tokio::test]
 async fn certificates_are_verified() {
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let ours = tempfile::tempdir().unwrap();
     let theirs = tempfile::tempdir().unwrap();
     let sink = |receiver: &Receiver| {

@@ -13,8 +13,6 @@ use postbox_sinks::connector::Connector;
 use postbox_sinks::webhook::{WebhookOptions, WebhookSink};
 
 fn build(toml: &str) -> Result<WebhookSink, BuildError> {
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let _ = rustls::crypto::ring::default_provider().install_default(); // another test may have been first
     let options: WebhookOptions = toml::from_str(toml).unwrap();
     WebhookSink::with_options(&options)
 }

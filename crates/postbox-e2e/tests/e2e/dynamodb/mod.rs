@@ -249,8 +249,6 @@ fn check_warns_about_a_global_table() {
     assert!(!shop.folder.ok(&["check"]).stdout.contains("replicas"));
 
     let forward = async |headers: HeaderMap, body: String| {
-        #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-        let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let response =
             client.post(DynamoDbLocal::shared().unwrap().endpoint()).headers(headers).body(body).send().await.unwrap();

@@ -106,8 +106,6 @@ fn an_abandoned_send_replaces_a_half_open_connection() {
 /// A service account signs its own token, so the test contacts none of Google's servers.
 #[test]
 fn a_service_account_logs_in_over_tls_only() {
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
     let key = std::process::Command::new("openssl").args(["genpkey", "-algorithm", "RSA"]).output().unwrap().stdout;
     let account = serde_json::json!({ "type": "service_account", "project_id": PROJECT, "private_key_id": "1",
         "client_email": "relay@test.invalid", "private_key": String::from_utf8(key).unwrap() });

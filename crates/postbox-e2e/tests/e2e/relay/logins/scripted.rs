@@ -124,8 +124,7 @@ fn tls_server() -> ServerConnection {
     let chain = vec![CertificateDer::from_pem_file(certificate).unwrap()];
     let key = PrivateKeyDer::from_pem_file(key).unwrap();
 
-    #[expect(deprecated, reason = "postbox uses ring; see deny.toml")]
-    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ServerConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()));
     let builder = builder.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     ServerConnection::new(Arc::new(builder.with_single_cert(chain, key).unwrap())).unwrap()
 }
