@@ -50,8 +50,12 @@ pub fn library_packages(binary: &Path) -> Result<String> {
     let source = tempfile::tempdir()?;
     write(&source.path().join("debian/control"), "")?; // dpkg-shlibdeps runs only in a source package
 
-    let printed =
-        shell::output(shell::command_in(source.path(), "dpkg-shlibdeps", &["-O", &binary.to_string_lossy()]))?;
+    // Debian's own folder comes first. A GCC from elsewhere may have put its `libgcc_s`, which no package has, before it.
+    let platform = shell::output(shell::command("dpkg-architecture", &["--query", "DEB_HOST_MULTIARCH"]))?;
+    let folder = format!("-l/lib/{}", platform.trim());
+    let binary = binary.to_string_lossy();
+
+    let printed = shell::output(shell::command_in(source.path(), "dpkg-shlibdeps", &[&folder, "-O", &binary]))?;
     Ok(printed.trim().strip_prefix("shlibs:Depends=").context("dpkg-shlibdeps found no libraries")?.into())
 }
 
