@@ -3303,7 +3303,7 @@ END;;
 CREATE PROCEDURE `postbox`.queue_skip_others(who varbinary(255), caller binary(16))
 MODIFIES SQL DATA
 BEGIN
-  DECLARE horizon datetime(6) DEFAULT utc_timestamp(6) - INTERVAL 5 SECOND;
+  DECLARE horizon datetime(6) DEFAULT utc_timestamp(6);
   DECLARE reached, first_due datetime(6);
   DECLARE old_key, new_key bigint;
   DECLARE types, refusals, type longtext CHARACTER SET utf8mb4;
@@ -3315,7 +3315,8 @@ BEGIN
   -- The key is null in the usual case, in which all workers have the same handlers.
   SELECT IF(c.event_types IS NULL, NULL, w.event_types), w.refused, w.skips_until, w.skips_key, (
     SELECT sum(crc32(concat_ws(' ',
-      to_seconds(horizon) DIV 60, c.revision, c.handler_paused_until > utc_timestamp(6), hex(o.id), o.event_types, o.refused)))
+      to_seconds(horizon) DIV 60, c.revision, c.handler_paused_until, c.handler_paused_until > utc_timestamp(6),
+      hex(o.id), o.event_types, o.refused)))
     FROM `postbox`.queue_worker o
     WHERE o.consumer = who AND o.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND AND w.revision = c.revision
       AND NOT (CAST(o.event_types AS BINARY) <=> w.event_types AND CAST(o.refused AS BINARY) <=> w.refused))
@@ -4972,5 +4973,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, 'c61e879364472283', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, '743dae659adde85e', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;

@@ -2623,13 +2623,13 @@ IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'queue' AND version 
 IF ARRAY[
   'column queue_consumer.handler_paused_until', 'column queue_consumer.handler_pause_reason', 'column queue_consumer.is_ordered',
   'column queue_consumer.regroup_from', 'column queue_consumer.split_into', 'column queue_worker.delivered_at',
-  'column queue_worker.skips_until', 'column queue_worker.skips_key', 'column queue_type.consumers',
-  'column queue_future.published_at', 'column queue_lease.is_repeat', 'column queue_lease.time_limit_ms',
-  'column queue.published_at', 'column queue.is_backfill', 'column queue.is_repeat',
-  'column queue.aggregate_lane', 'column queue.reason', 'column queue_lane.state',
-  'column queue_lane.missing_type', 'column queue_lane.missing_version', 'column queue_counter.first_applied_at',
-  'column queue_counter.caught_up_us', 'column queue_unhandled.inherit_through', 'column queue_unhandled.inherited_lane',
-  'column queue_unhandled.inherited_id'
+  'column queue_worker.skips_until', 'column queue_worker.skips_key', 'column queue_worker.looked_at',
+  'column queue_worker.open_then', 'column queue_type.consumers', 'column queue_future.published_at',
+  'column queue_lease.is_repeat', 'column queue_lease.time_limit_ms', 'column queue.published_at',
+  'column queue.is_backfill', 'column queue.is_repeat', 'column queue.aggregate_lane',
+  'column queue.reason', 'column queue_lane.state', 'column queue_lane.missing_type',
+  'column queue_lane.missing_version', 'column queue_counter.first_applied_at', 'column queue_counter.caught_up_us',
+  'column queue_unhandled.inherit_through', 'column queue_unhandled.inherited_lane', 'column queue_unhandled.inherited_id'
 ] <@ ARRAY(
 SELECT 'column ' || c.relname || '.' || a.attname
 FROM pg_class c
@@ -2676,7 +2676,9 @@ ALTER TABLE "postbox".queue_consumer
 ALTER TABLE "postbox".queue_worker
   ADD COLUMN delivered_at timestamptz,
   ADD COLUMN skips_until  timestamptz,
-  ADD COLUMN skips_key    bigint;
+  ADD COLUMN skips_key    bigint,
+  ADD COLUMN looked_at    timestamptz,
+  ADD COLUMN open_then    text[];
 
 ALTER TABLE "postbox".queue_type
   ADD COLUMN consumers text;
@@ -4597,16 +4599,18 @@ LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  horizon constant timestamptz := now() - interval '5 s';
   own     record;
+  open    text[];                                -- the database's other transactions
+  horizon timestamptz;
   until   timestamptz;
   first   record;
   others  text[] := '{}';                        -- the versions that are left for other workers
 BEGIN
-  SELECT w.ctid, w.refused, w.skips_until, w.skips_key,
+  SELECT w.ctid, w.refused, w.skips_until, w.skips_key, w.looked_at, w.open_then,
     CASE WHEN c.event_types IS NOT NULL THEN w.event_types::jsonb END AS types,
     (SELECT sum(hashtext(concat(
-       date_trunc('minute', now()), c.revision, c.handler_paused_until > now(), o.id, o.event_types, o.refused)))
+       date_trunc('minute', now()), c.revision, c.handler_paused_until, c.handler_paused_until > now(),
+       o.id, o.event_types, o.refused)))
      FROM "postbox".queue_worker o
      WHERE o.consumer = consumer AND o.seen_at > now() - interval '15 s'
        AND (o.event_types, o.refused) IS DISTINCT FROM (w.event_types, w.refused)) AS key
@@ -4620,7 +4624,22 @@ BEGIN
     RETURN '-infinity';
   END IF;
 
+  open := ARRAY(
+    SELECT l.virtualxid
+    FROM pg_catalog.pg_locks l
+    JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+    WHERE l.locktype = 'virtualxid' AND l.granted AND l.pid <> pg_backend_pid()
+      AND a.datname = current_database() AND a.usesysid IS NOT NULL);
+
   until := CASE WHEN own.skips_key = own.key THEN own.skips_until ELSE '-infinity' END;
+
+  IF open && own.open_then THEN
+    horizon := until;
+  ELSE
+    horizon := CASE WHEN open = '{}' THEN now() ELSE greatest(own.looked_at, until) END;
+    own.looked_at := now();
+    own.open_then := open;
+  END IF;
 
   LOOP
     SELECT l.due_at, e.event_type, e.schema_version, e.version,
@@ -4646,7 +4665,7 @@ BEGIN
   END LOOP;
 
   UPDATE "postbox".queue_worker w
-  SET skips_until = until, skips_key = own.key
+  SET skips_until = until, skips_key = own.key, looked_at = own.looked_at, open_then = own.open_then
   WHERE w.ctid = own.ctid;
 
   RETURN until;
@@ -6239,7 +6258,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, '5696b09912a7883a', 10);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, 'e54d4429cee5f061', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

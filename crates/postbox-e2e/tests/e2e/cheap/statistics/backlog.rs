@@ -146,6 +146,24 @@ fn an_idle_worker_is_flat(database: &Database) {
         database.cost(|| [0, 1].into_iter().for_each(|max| dispatch("paid", max)))
     };
 
+    // However late a transaction commits, its event does not wait. On MySQL, it has the consumer's lock meanwhile.
+    if is_postgres {
+        let mut late = database.begin(
+            "INSERT INTO postbox.queue (consumer, lane, id, event_id, state, is_raw, schema_version, topic, event_type,
+               aggregate_type, aggregate_id, content_type, headers)
+             VALUES ('billing', md5('late')::uuid, 0, md5('late')::uuid, 'new', FALSE, 1, 'order', 'paid', 'order', '', '', '{}');
+             INSERT INTO postbox.queue_lane (consumer, lane, head) VALUES ('billing', md5('late')::uuid, 0)",
+        );
+        poll();
+        poll();
+        late.write_line("COMMIT; SELECT 'committed';");
+        late.stdout.wait_for("committed");
+
+        poll();
+        assert_eq!(database.count("queue_lease"), 1);
+        database.sql("DELETE FROM postbox.queue_lease; DELETE FROM postbox.queue WHERE event_type = 'paid'");
+    }
+
     // A worker reads the other program's lanes once in each minute. A new session reads some of the catalog.
     let costs = [poll(), poll(), poll(), poll()];
     assert!(costs.iter().filter(|cost| **cost < 1_500).count() >= 2, "{costs:?}");

@@ -5,13 +5,13 @@ DELIMITER ;;
 
 -- Stores in `skips_until` the time before which each due lane is left for another worker. It needs the consumer's lock.
 --
--- A lane that changes is due from the time of that change, so the remembered lanes stay as they were. As on PostgreSQL, the last
--- five seconds are left out, and the search starts over each minute. It also starts over when the workers or their types change,
--- and after a pause, which gives its leases their old times back.
+-- A lane changes under that lock, and is due from the time of that change, so the remembered lanes stay as they were. The search
+-- starts over when the workers or their types change, and after a pause, which gives its leases their old times back. It also
+-- starts over each minute, in case the clock has been set back.
 CREATE PROCEDURE {schema}.queue_skip_others(who varbinary(255), caller binary(16))
 MODIFIES SQL DATA
 BEGIN
-  DECLARE horizon datetime(6) DEFAULT utc_timestamp(6) - INTERVAL 5 SECOND;
+  DECLARE horizon datetime(6) DEFAULT utc_timestamp(6);
   DECLARE reached, first_due datetime(6);
   DECLARE old_key, new_key bigint;
   DECLARE types, refusals, type longtext CHARACTER SET utf8mb4;
@@ -23,7 +23,8 @@ BEGIN
   -- The key is null in the usual case, in which all workers have the same handlers.
   SELECT IF(c.event_types IS NULL, NULL, w.event_types), w.refused, w.skips_until, w.skips_key, (
     SELECT sum(crc32(concat_ws(' ',
-      to_seconds(horizon) DIV 60, c.revision, c.handler_paused_until > utc_timestamp(6), hex(o.id), o.event_types, o.refused)))
+      to_seconds(horizon) DIV 60, c.revision, c.handler_paused_until, c.handler_paused_until > utc_timestamp(6),
+      hex(o.id), o.event_types, o.refused)))
     FROM {schema}.queue_worker o
     WHERE o.consumer = who AND o.seen_at > utc_timestamp(6) - INTERVAL 15 SECOND AND w.revision = c.revision
       AND NOT (CAST(o.event_types AS BINARY) <=> w.event_types AND CAST(o.refused AS BINARY) <=> w.refused))

@@ -3,25 +3,27 @@
 
 -- Returns the time before which each due lane is left for another worker.
 --
--- A lane that changes is due from the time of that change, so the remembered lanes stay as they were. The last five seconds are
--- left out, because their transactions may not have committed yet. For a slower transaction, the search starts over each minute.
--- It also starts over when the workers or their types change, and after a pause, which gives its leases their old times back.
+-- A lane that changes is due from the start of the transaction that changes it. So the search goes only up to a time whose
+-- transactions have all ended. It starts over when the workers or their types change, and after a pause, which gives its leases
+-- their old times back. It also starts over each minute, in case the clock has been set back.
 CREATE FUNCTION {schema}.queue_skip_others(consumer text, worker uuid)
 RETURNS timestamptz
 LANGUAGE plpgsql
 AS $body$
 #variable_conflict use_variable
 DECLARE
-  horizon constant timestamptz := now() - interval '5 s';
   own     record;
+  open    text[];                                -- the database's other transactions
+  horizon timestamptz;
   until   timestamptz;
   first   record;
   others  text[] := '{}';                        -- the versions that are left for other workers
 BEGIN
-  SELECT w.ctid, w.refused, w.skips_until, w.skips_key,
+  SELECT w.ctid, w.refused, w.skips_until, w.skips_key, w.looked_at, w.open_then,
     CASE WHEN c.event_types IS NOT NULL THEN w.event_types::jsonb END AS types,
     (SELECT sum(hashtext(concat(
-       date_trunc('minute', now()), c.revision, c.handler_paused_until > now(), o.id, o.event_types, o.refused)))
+       date_trunc('minute', now()), c.revision, c.handler_paused_until, c.handler_paused_until > now(),
+       o.id, o.event_types, o.refused)))
      FROM {schema}.queue_worker o
      WHERE o.consumer = consumer AND o.seen_at > now() - interval '15 s'
        AND (o.event_types, o.refused) IS DISTINCT FROM (w.event_types, w.refused)) AS key
@@ -35,7 +37,22 @@ BEGIN
     RETURN '-infinity';
   END IF;
 
+  open := ARRAY(
+    SELECT l.virtualxid
+    FROM pg_catalog.pg_locks l
+    JOIN pg_catalog.pg_stat_activity a ON a.pid = l.pid
+    WHERE l.locktype = 'virtualxid' AND l.granted AND l.pid <> pg_backend_pid()
+      AND a.datname = current_database() AND a.usesysid IS NOT NULL);
+
   until := CASE WHEN own.skips_key = own.key THEN own.skips_until ELSE '-infinity' END;
+
+  IF open && own.open_then THEN
+    horizon := until;
+  ELSE
+    horizon := CASE WHEN open = '{}' THEN now() ELSE greatest(own.looked_at, until) END;
+    own.looked_at := now();
+    own.open_then := open;
+  END IF;
 
   LOOP
     SELECT l.due_at, e.event_type, e.schema_version, e.version,
@@ -61,7 +78,7 @@ BEGIN
   END LOOP;
 
   UPDATE {schema}.queue_worker w
-  SET skips_until = until, skips_key = own.key
+  SET skips_until = until, skips_key = own.key, looked_at = own.looked_at, open_then = own.open_then
   WHERE w.ctid = own.ctid;
 
   RETURN until;

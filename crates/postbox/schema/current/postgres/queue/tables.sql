@@ -356,6 +356,8 @@ CREATE TABLE {schema}.queue_worker (
   delivered_at timestamptz,                      -- by then, the stream had sent all from before its start; see draining.sql
   skips_until  timestamptz,                      -- the lanes that were due before this are for other workers; see others.sql
   skips_key    bigint,                           -- a hash of the facts under which that holds
+  looked_at    timestamptz,                      -- how far `skips_until` can go once `open_then` have ended
+  open_then    text[],                           -- the transactions that were open at that time
   PRIMARY KEY (consumer, id)
 ) WITH (fillfactor = 20);
 

@@ -90,7 +90,7 @@ DELIMITER ;;
 -- install: queue_lease_lane 17b1d789826e6a42
 -- install: queue_lease_run 8fea1b8094ee415b
 -- install: queue_prepare_worker cf3ed0599b1d340d
--- install: queue_skip_others ab14cb305845c1eb
+-- install: queue_skip_others bec8a5dfa1dc6c17
 -- install: queue_heartbeat aab43bdd69d2826a
 -- install: queue_lease_due fd1918d29bb872f8
 -- install: is_drained 569ed8b1c52f1d8c
