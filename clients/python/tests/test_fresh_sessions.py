@@ -1,4 +1,4 @@
-"""A session of SQLAlchemy begins its transaction at a call of postbox, as it does at a query."""
+"""A session of SQLAlchemy begins its first transaction at a call of postbox, as it does at a query."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -43,31 +43,43 @@ def run_async(url: str, make: Callable[..., Any], use: Callable[[Any], Awaitable
 
 @each_session
 @each_ending
-def test_publishing_begins_each_transaction(
+def test_publishing_begins_the_transaction(
     make: Callable[..., Any], ending: str, engine: Engine, db: psycopg.Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
     session = make(engine)
-    for end in ["commit", ending]:
+    for end in ["rollback", ending]:
         Outbox().publish(session, EVENT)
         getattr(session, end)()
 
-    assert counts(db) == (0, 2 if ending == "commit" else 1)
+    assert counts(db) == (0, 1 if ending == "commit" else 0)
     assert ("closed without a commit" in caplog.text) == (ending == "close")
 
 
 @each_async_session
 @each_ending
-def test_publishing_begins_each_async_transaction(
+def test_publishing_begins_the_async_transaction(
     make: Callable[..., Any], ending: str, url: str, db: psycopg.Connection, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def use(session: Any) -> None:
-        for end in ["commit", ending]:
+        for end in ["rollback", ending]:
             await AsyncOutbox().publish(session, EVENT)
             await getattr(session, end)()
 
     run_async(url, make, use)
-    assert counts(db) == (0, 2 if ending == "commit" else 1)
+    assert counts(db) == (0, 1 if ending == "commit" else 0)
     assert ("closed without a commit" in caplog.text) == (ending == "close")
+
+
+@each_async_session
+def test_publishing_after_an_async_commit_is_refused(make: Callable[..., Any], url: str) -> None:
+    async def use(session: Any) -> None:
+        outbox = AsyncOutbox()
+        await session.connection()
+        await session.commit()
+        await outbox.publish(session, EVENT)
+
+    with pytest.raises(NotInTransaction, match="before the session's commit"):
+        run_async(url, make, use)
 
 
 def test_other_calls_begin_a_transaction_too(engine: Engine) -> None:

@@ -97,10 +97,9 @@ def test_other_forms_of_a_missing_await_raise(mistake, url, db):
 
 
 def test_publishing_after_the_commit_is_refused(url):
-    engine = create_engine(with_driver(url, "psycopg"))
-    with psycopg.connect(url) as connection, engine.connect() as core, Session(engine, autobegin=False) as session:
-        session.begin()
-        for tx, sql in [(connection, "SELECT 1"), (core, text("SELECT 1")), (session, text("SELECT 1"))]:
+    Outbox()  # an application creates its outbox at the start
+    with psycopg.connect(url) as connection, Session(create_engine(with_driver(url, "psycopg"))) as session:
+        for tx, sql in [(connection, "SELECT 1"), (session, text("SELECT 1"))]:
             tx.execute(sql)
             tx.commit()
             with pytest.raises(NotInTransaction):

@@ -1,8 +1,8 @@
 """An executor for each driver. Each refuses a connection outside a transaction, without a round trip.
 
 A connection that would begin a transaction implicitly is refused too. Publishing after the commit would otherwise look
-like success, and the event would be rolled back when the connection closes. SQLAlchemy's sessions are the exception,
-because applications rarely call their `begin`. `_unfinished` reports such a rollback in a session.
+like success, and the event would be rolled back when the connection closes. A session of SQLAlchemy that has never
+committed is the exception, because applications rarely call its `begin`.
 
 The drivers are optional, so this module imports them only once it has been given one of their objects.
 """
@@ -222,6 +222,9 @@ def _autobegin(session: Any, hint: str) -> None:
     is_handlers = hasattr(session, "_postbox_guard")  # only the consumer begins the transaction of such a session
     if is_handlers or not session.autobegin:
         raise _outside(hint)
+    if _unfinished.has_committed(session):
+        raise _outside(f"call postbox before the session's commit, or for another transaction, {hint}")
+
     _unfinished.begun_by_postbox.add(private("sqlalchemy", session, "_autobegin_t")())
 
 

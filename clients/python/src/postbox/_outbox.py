@@ -3,7 +3,7 @@
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from typing import Any
 
-from postbox import _django_aliases, _json, _mysql, _postgres, _schedule
+from postbox import _django_aliases, _json, _mysql, _postgres, _schedule, _unfinished
 from postbox._arguments import Arguments, arguments_of, id_text
 from postbox._dialects import STATEMENTS, require_postgres
 from postbox._event import Event, Id, TypedEvent
@@ -28,6 +28,7 @@ class _Outbox:
         self._must_check_owner = schema is None
         self._payload_bytes_max = payload_bytes_max
         _django_aliases.watch()  # the application may have imported Django after postbox
+        _unfinished.watch_commits()
 
     async def _publish(self, db: Executor, event: Event | TypedEvent) -> str:
         return (await self._publish_all(db, [event]))[0]

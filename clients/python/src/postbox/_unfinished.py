@@ -1,7 +1,7 @@
-"""Reports a SQLAlchemy session that is closed while it has published events.
+"""Notices an event that is published after a SQLAlchemy session's commit.
 
-After a commit, reading an attribute or calling postbox begins a new transaction. An event that is published too late
-lands in that transaction, which closing the session rolls back.
+A session that has committed needs a new transaction before it can publish. But reading an attribute begins one. A late
+event lands in that transaction, which closing the session rolls back, and this module reports that.
 """
 
 import logging
@@ -11,9 +11,20 @@ from typing import Any
 from weakref import WeakSet
 
 _KEY = "postbox.has_events"
+_COMMITTED = "postbox.has_committed"
 
 # The sessions' transactions whose first action was a call of postbox.
 begun_by_postbox: WeakSet[Any] = WeakSet()
+
+
+def watch_commits() -> None:
+    """SQLAlchemy does not record whether a session has committed, so this must run before that commit."""
+    if "sqlalchemy.orm" in sys.modules:
+        _listen()
+
+
+def has_committed(session: Any) -> bool:
+    return _COMMITTED in session.info
 
 
 def watch(session: Any) -> None:
@@ -34,8 +45,13 @@ def _listen() -> None:
     from sqlalchemy.orm import Session
 
     event.listen(Session, "after_commit", _forget)
+    event.listen(Session, "after_commit", _note_commit)
     event.listen(Session, "after_rollback", _forget)
     event.listen(Session, "after_transaction_end", _report)
+
+
+def _note_commit(session: Any) -> None:
+    session.info[_COMMITTED] = True
 
 
 def _forget(session: Any) -> None:
