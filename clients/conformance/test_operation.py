@@ -43,7 +43,7 @@ def test_a_consumer_keeps_the_attempts_that_a_migration_has_declared(queue):
 
 
 def test_a_new_consumer_gets_the_default_policy_and_a_dead_event_blocks(queue: Queue) -> None:
-    # The values are those of docs/libraries/handlers.md and docs/consume/receive.md.
+    # The values are those of docs/libraries/handlers.md and docs/reference/limits.md.
     assert stored_policy_after_a_start(queue) == (300, 1_000, 5 * 60_000, 5_000, True)
 
     queue.add("order", "permanent", followed_by=[[f"sql {write('order', 'x')}"]] * 10)

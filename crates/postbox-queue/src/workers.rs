@@ -24,6 +24,8 @@ pub struct Work {
     pub running: Vec<Running>,
     /// Applied events per second.
     pub rate: f64,
+    /// The consumer's option `rate`, such as `14/s`.
+    pub rate_max: Option<String>,
     /// The events of a listed type that wait for a worker with a handler.
     pub unhandled: u64,
     /// The number of events that have stepped aside, for each type.
@@ -121,7 +123,14 @@ impl Queue {
                 FROM {schema}.queue_lane
                 WHERE consumer = {name} AND due_at < {now} - INTERVAL '{silence}' SECOND
                 ORDER BY due_at
-                LIMIT 1) AS needs_worker"
+                LIMIT 1) AS needs_worker,
+               coalesce(
+                 (SELECT rate
+                  FROM {schema}.queue_worker
+                  WHERE consumer = {name} AND rate IS NOT NULL AND seen_at > {now} - INTERVAL '{silence}' SECOND
+                  ORDER BY started_at DESC
+                  LIMIT 1),
+                 (SELECT rate FROM {schema}.queue_consumer WHERE consumer = {name})) AS rate_max"
         );
 
         let rows = self.query(ACTION, read_totals).await?;
@@ -130,6 +139,7 @@ impl Queue {
             failures: row.int("failures")?.unsigned_abs(),
             ignored: row.int("ignored")?.unsigned_abs(),
             rate: row.int("applied")? as f64 / f64::from(RATE_WINDOW_S),
+            rate_max: row.optional_string("rate_max"),
             needs_worker: row.flag("needs_worker")?,
             ..Work::default()
         })

@@ -1,6 +1,6 @@
 // The buttons and dialogs that change something. Retry, discard and replay show a count before they ask to confirm.
 
-import { asFailure, get, post } from "./api.js";
+import { asFailure, get, poll, post } from "./api.js";
 import { errorBox, field, h, hint, openDialog, toast, update } from "./dom.js";
 import { events, filterText, number } from "./format.js";
 import { tenantLabel } from "./tenant.js";
@@ -31,6 +31,7 @@ const CONSUMER_EFFECTS = {
   retry: "Workers get them again, and undecodable messages are decoded again. Fix the cause first.",
   discard: "They are not applied, and the events that wait behind them are released.",
 };
+const GROUP_RETRY_EFFECT = "They are sent again. Fix the cause first.";
 const EARLY_EFFECT =
   "The consumer gives up the missing `aggregate_seq` numbers before them. A missing event that arrives later is dead.";
 
@@ -58,6 +59,7 @@ export function verbsFor(state) {
  * @param {Child[]} content
  * @param {HTMLButtonElement} confirm
  * @param {(author: { operator: string, reason: string }) => Promise<string>} submit Returns the message of success.
+ * @returns {HTMLDialogElement}
  */
 function ask(title, content, confirm, submit) {
   const reason = h("input", { maxLength: 1000, autofocus: true });
@@ -79,6 +81,7 @@ function ask(title, content, confirm, submit) {
     }
     dispatchEvent(new Event("changed"));
   };
+  return dialog;
 }
 
 /** @param {Record<string, number>} counts */
@@ -97,42 +100,47 @@ function byState(counts) {
 function confirmOperation(session, verb, selection, subject) {
   const { label, done } = VERBS[verb];
   const isConsumer = session.consumers.includes(selection.get("stream") ?? "");
-  const effect = (isConsumer && CONSUMER_EFFECTS[verb]) || VERBS[verb].effect;
+  const ofStream = verb === "retry" && selection.has("group") ? GROUP_RETRY_EFFECT : VERBS[verb].effect;
+  const effect = (isConsumer && CONSUMER_EFFECTS[verb]) || ofStream;
   const filters = h("p", "chips", ...[...selection].map((filter) => h("code", "", filterText(session, filter))));
   const count = h("div", { role: "status" }, h("p", "muted", "Counting the matching events…"));
   const confirm = h("button", { className: verb === "discard" ? "danger" : "primary", disabled: true }, label);
   /** @type {{ expected: number, fingerprint?: string }} */
   let counted = { expected: 0 };
   async function preview() {
-    try {
-      const found = await get(`operations/${verb}`, selection);
-      const { total, affected, unaffected, overtaken, fingerprint, notes = [] } = found;
-      const others = byState(unaffected) && hint(`not affected: ${byState(unaffected)}.`);
-      const summary = total ? `${events(total)} (${byState(affected)})` : `No matching event to ${verb}`;
-      const early = affected.early ?? 0;
-      update(count, h("p", "total", summary), total > early && hint(effect), early > 0 && hint(EARLY_EFFECT), others);
-      count.append(...notes.map(hint));
-      if (early > 0 || overtaken > 0) confirm.className = "danger";
-      update(confirm, `${label} ${events(total)}`);
-      counted = { expected: total, fingerprint };
-      confirm.disabled = total === 0;
-    } catch (error) {
-      update(count, errorBox(asFailure(error)));
-    }
+    confirm.disabled = true;
+    const found = await get(`operations/${verb}`, selection);
+    const { total, affected, unaffected, overtaken, fingerprint, notes = [] } = found;
+    const others = byState(unaffected) && hint(`not affected: ${byState(unaffected)}.`);
+    const summary = total ? `${events(total)} (${byState(affected)})` : `No matching event to ${verb}`;
+    const early = affected.early ?? 0;
+    update(count, h("p", "total", summary), total > early && hint(effect), early > 0 && hint(EARLY_EFFECT), others);
+    count.append(...notes.map(hint));
+    if (early > 0 || overtaken > 0) confirm.className = "danger";
+    update(confirm, `${label} ${events(total)}`);
+    counted = { expected: total, fingerprint };
+    confirm.disabled = total === 0;
   }
+
+  const counting = new AbortController();
   const content = [tenantLabel(session), subject && h("code", "wrap", subject), filters, count];
-  ask(`${label} events`, content, confirm, async (author) => {
+  const dialog = ask(`${label} events`, content, confirm, async (author) => {
     try {
       const { is_finished, changed } = await post(`operations/${verb}`, selection, { ...counted, ...author });
+      counting.abort();
       if (!is_finished) return "The operation is still running. The Operations page shows its progress.";
       return changed ? `${done} ${events(changed)}` : "Nothing was changed: the events are in other states by now.";
     } catch (error) {
-      // After any other error the outcome may be unknown, so the dialog does not offer to repeat the request.
-      if (asFailure(error).status === 409) void preview();
+      // A new count shows what is left to retry or discard. It cannot show whether a replay has taken place.
+      if (verb === "replay" && asFailure(error).status !== 409) counting.abort();
       throw error;
     }
   });
-  void preview();
+  dialog.addEventListener("close", () => counting.abort());
+
+  // This counts again after a request has failed, and until the database answers.
+  const report = (/** @type {Failure | null} */ error) => error && update(count, errorBox(error));
+  void poll(counting.signal, preview, report, () => false);
 }
 
 /**
@@ -166,11 +174,17 @@ export function pauseButton(session, kind, name, paused) {
   const verb = paused ? "resume" : "pause";
   const label = paused ? "Resume" : "Pause";
   const effect = PAUSE_EFFECTS[kind][verb];
-  const content = () => [tenantLabel(session), hint(effect)];
-  const onclick = () =>
-    ask(`${label} ${kind} ${name}`, content(), h("button", "primary", `${label} ${kind}`), async (author) => {
-      await post(`streams/${encodeURIComponent(name)}/${verb}`, undefined, author);
-      return `${kind === "stream" ? "Stream" : "Consumer"} ${name} is ${verb}d`;
+  const subject = `${kind === "stream" ? "Stream" : "Consumer"} ${name}`;
+  const onclick = () => {
+    const confirm = h("button", "primary", `${label} ${kind}`);
+    ask(`${label} ${kind} ${name}`, [tenantLabel(session), hint(effect)], confirm, async (author) => {
+      // Repeating the request does no harm.
+      const request = post(`streams/${encodeURIComponent(name)}/${verb}`, undefined, author);
+      const { earlier_pause: earlier } = await request.finally(() => (confirm.disabled = false));
+
+      if (!earlier) return `${subject} is ${verb}d`;
+      return `${subject} was paused already by ${earlier.who}${earlier.why ? `: ${earlier.why}` : ""}`;
     });
+  };
   return changeButton(session, { id: `pause-${name}`, onclick }, label);
 }

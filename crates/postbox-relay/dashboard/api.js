@@ -61,20 +61,21 @@ export function get(path, parameters) {
  * @param {string} path
  * @param {URLSearchParams | undefined} parameters
  * @param {{ expected?: number, fingerprint?: string, operator: string, reason: string }} body
- * @returns {Promise<{ is_finished?: boolean, changed?: number | null }>}
+ * @returns {Promise<{ is_finished?: boolean, changed?: number | null, earlier_pause?: Pause | null }>}
  */
 export function post(path, parameters, body) {
   return call(path, parameters, { method: "POST", body: JSON.stringify(body) });
 }
 
 /**
- * Calls `load` now, after each change that the user makes, and regularly while `isLive`.
+ * Calls `load` now, after each change that the user makes, and regularly while `isLive` or after a failure.
  * @param {AbortSignal} signal
  * @param {() => Promise<void>} load
  * @param {(error: ApiError | null) => void} report
  */
 export async function poll(signal, load, report, isLive = () => true) {
   let isOutdated = true;
+  let hasFailed = false;
   let wake = () => {};
   const refresh = () => {
     isOutdated = true;
@@ -83,9 +84,11 @@ export async function poll(signal, load, report, isLive = () => true) {
   addEventListener("changed", refresh, { signal });
   while (!signal.aborted) {
     const started = performance.now();
-    if (isOutdated || (isLive() && !document.hidden)) {
+    if (isOutdated || ((hasFailed || isLive()) && !document.hidden)) {
       isOutdated = false;
-      report(await load().then(() => null, asFailure));
+      const failure = await load().then(() => null, asFailure);
+      hasFailed = failure !== null;
+      report(failure);
     }
     if (isOutdated) continue;
     await new Promise((resolve) => {

@@ -36,11 +36,14 @@ let leaving = new AbortController();
 let shownConsumers = "";
 /** The search field that gets the focus on the next page. */
 let wantedField = "";
+/** Whether the page has input that building it again would lose. */
+let hasInput = false;
 
 function newPage() {
   leaving.abort();
   leaving = new AbortController();
-  const root = h("div", "stack");
+  hasInput = false;
+  const root = h("div", { className: "stack", oninput: (event) => (hasInput ||= event.target instanceof HTMLInputElement) });
   main.replaceChildren(root);
   document.querySelector("dialog")?.close();
   return root;
@@ -117,7 +120,7 @@ async function followConsumers(consumers) {
     current.queue_streams = queue_streams;
   }
 
-  const isBusy = document.querySelector("dialog, main input:focus, main select:focus") !== null;
+  const isBusy = hasInput || document.querySelector("dialog, main input:focus, main select:focus") !== null;
   if (!isBusy && shownConsumers !== JSON.stringify(current.consumers)) route();
 }
 

@@ -4,7 +4,7 @@ import { operationButton, verbsFor } from "./actions.js";
 import { asFailure, get, poll } from "./api.js";
 import { badge, card, empty, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
 import { isHandedOver } from "./event-table.js";
-import { eventType, indentJson, number, time } from "./format.js";
+import { eventType, events, indentJson, number, time } from "./format.js";
 
 /** @type {Record<string, string>} */
 const STATES = {
@@ -28,6 +28,8 @@ const CONSUMER_STATES = {
   applied: "Applied",
   ignored: "Ignored: the consumer does not handle this type",
 };
+/** The server counts no further. */
+const WAITING_MAX = 1000;
 const FINAL_STATES = ["published", "ignored", "skipped", "applied"];
 
 /**
@@ -41,11 +43,25 @@ function step(state, title, at, ...details) {
 }
 
 /**
+ * A link to the event that this one waits for, or to those that wait for it.
+ * @param {EventDetail} event
+ * @param {Trace} trace
+ */
+function blocking({ aggregate_type, aggregate_id }, { stream, waits_for, waiting }) {
+  if (waits_for) return h("p", "", "It waits for ", h("a", { href: `#/events/${waits_for}` }, `event ${waits_for}`));
+
+  const selection = { aggregate: `${aggregate_type}/${aggregate_id}`, stream, state: "waiting" };
+  const count = (waiting === WAITING_MAX ? "at least " : "") + events(waiting);
+  return waiting > 0 && h("p", "", "It holds up ", searchLink(selection, count));
+}
+
+/**
  * @param {Session} session
  * @param {EventDetail} event
  * @param {Trace} trace
  */
-function timeline(session, { event_id, written_at, due_at, failures }, trace) {
+function timeline(session, event, trace) {
+  const { event_id, written_at, due_at, failures } = event;
   const { stream, state, published_at, relay, attempts, stack, operator, next_attempt_at } = trace;
   const error = stack ? `${trace.error?.split("\n")[0]}\n${stack}` : trace.error;
   const isConsumer = session.consumers.includes(stream);
@@ -58,6 +74,8 @@ function timeline(session, { event_id, written_at, due_at, failures }, trace) {
   const details = [
     error && error !== own.at(-1)?.error && h("pre", "", error),
     isConsumer && attempts > 0 && own.length === 0 && h("p", "muted", `Attempts used: ${attempts}`),
+    blocking(event, trace),
+    state === "pending" && due_at && h("p", "muted", "Due: ", time(due_at)),
     next_attempt_at && h("p", "muted", "Next attempt: ", time(next_attempt_at)),
     published_at && relay && h("p", "muted", `Relay ${relay}`),
     operator && h("p", "muted", `Last operation: ${operator}`),

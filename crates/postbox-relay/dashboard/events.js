@@ -92,17 +92,23 @@ function filterForm(parameters, session) {
 
 /**
  * @param {Session} session
- * @param {boolean} isFiltered
+ * @param {URLSearchParams} selection
  * @param {boolean} hasOutbox
  */
-function noEvents(session, isFiltered, hasOutbox) {
+function noEvents(session, selection, hasOutbox) {
+  const isFiltered = selection.size > 0;
+  const aggregate = selection.get("aggregate");
+  if (aggregate && !aggregate.includes("/")) {
+    return empty("No event matches", `give an aggregate's id with its type, as in \`order/${aggregate}\`.`);
+  }
   if (!hasOutbox) {
     const advice = "applied events leave the queue. `postbox trace EVENT_ID` shows when one was applied.";
     return empty(isFiltered ? "No event matches" : "No events in the queue", advice);
   }
   const option = tenantOf(session) === null ? "" : " --tenant NAME";
+  const ofHeaders = selection.has("header") ? "header values must match exactly, and " : "";
   return isFiltered
-    ? empty("No event matches", "header values must match exactly. Retention may have deleted older events.")
+    ? empty("No event matches", `${ofHeaders}retention may have deleted older events.`)
     : empty("No events yet", `write one with \`postbox publish order 42 order.placed '{}'${option}\`.`);
 }
 
@@ -117,8 +123,14 @@ function bulkButtons(session, selection, { events, has_more, errors }) {
   const selectsEarly = selection.getAll("state").some((states) => /early/i.test(states));
   const states = events.map((event) => event.state).filter((state) => state !== "early" || selectsEarly);
   const verbs = selection.size ? [...new Set(states.flatMap(verbsFor))] : [];
+  // A discard includes timers only if the selection names their state.
+  const ofDiscard = states.includes("delayed") && !selection.has("state") ? [["state", "dead,retry,delayed"]] : [];
   /** @param {URLSearchParams} chosen */
-  const buttons = (chosen) => verbs.map((verb) => operationButton(session, verb, chosen, { suffix: " all matching" }));
+  const buttons = (chosen) =>
+    verbs.map((verb) => {
+      const complete = new URLSearchParams([...chosen, ...(verb === "discard" ? ofDiscard : [])]);
+      return operationButton(session, verb, complete, { suffix: " all matching" });
+    });
   if (selection.has("stream") || verbs.length === 0) return buttons(selection);
   if (session.consumers.length === 0) {
     const needsStream = (/** @type {number} */ n) => verbs[n] === "replay" && session.streams.length > 1;
@@ -173,7 +185,7 @@ export function showEvents({ root, parameters, session, signal }) {
       parameters.get("limit") === LIMIT_MAX
         ? hint("set Until to see older events.")
         : searchLink(new URLSearchParams([...selection, ["limit", LIMIT_MAX]]), "Show more");
-    const none = noEvents(session, selection.size > 0, hasOutbox);
+    const none = noEvents(session, selection, hasOutbox);
     const when = hasOutbox ? (hasQueue ? "Written or received" : "Written") : "Received";
     const list = [
       h("header", "", title, h("div", "tools", ...buttons)),

@@ -4,7 +4,7 @@ import { pauseButton } from "./actions.js";
 import { get, poll } from "./api.js";
 import { CONSUMER_MEASURES, MEASURES, PATH_MEASURES, timeline } from "./charts.js";
 import { badge, card, compactTable, empty, errorBox, h, heading, hint, searchLink, update } from "./dom.js";
-import { ago, duration, number } from "./format.js";
+import { ago, duration, number, time } from "./format.js";
 import { tenantOf } from "./tenant.js";
 
 export const HEALTH = { ok: "Healthy", warning: "Needs attention", failing: "Failing" };
@@ -23,7 +23,7 @@ export function problemRow({ severity, stream, code, message, hint: advice }) {
   return h(
     "li",
     "",
-    badge(severity, stream ?? (code === "database" ? "database" : "tenants")),
+    badge(severity, stream ?? (["database", "schedule"].includes(code) ? code : "tenants")),
     h("div", "", h("p", "", message), advice && hint(advice)),
     link,
   );
@@ -149,6 +149,20 @@ function consumersCard(session, consumers) {
   return card("Consumers", compactTable(columns, consumers.map(row)));
 }
 
+/** @param {Schedule[]} schedules */
+function schedulesCard(schedules) {
+  /** @param {Schedule} schedule */
+  const row = ({ schedule, source, cron, zone, event_type, next_at }) => [
+    searchLink({ aggregate: "schedule", header: `schedule=${schedule}` }, h("span", "cut", schedule)),
+    next_at ? time(next_at) : badge("failing", "never"),
+    h("code", "", cron),
+    zone,
+    h("span", "cut", event_type),
+    source ?? "–",
+  ];
+  return card("Schedules", compactTable(["Schedule", "Next", "Cron", "Zone", "Event type", "Source?"], schedules.map(row)));
+}
+
 /** @param {Session} session */
 function measuresOf({ streams, consumers }) {
   if (streams.length === 0) return CONSUMER_MEASURES;
@@ -184,6 +198,7 @@ export function showOverview({ root, session, signal }) {
       streams,
       ...overview.streams.map((each) => streamCard(session, each)),
       hasStreams && overview.streams.length === 0 && none,
+      overview.schedules.length > 0 && schedulesCard(overview.schedules),
     );
     await charts.load();
   }

@@ -111,11 +111,21 @@ interface Running {
   duration_s: number;
 }
 
+interface Schedule {
+  schedule: string;
+  source: string | null;
+  cron: string;
+  zone: string;
+  event_type: string;
+  next_at: string | null;
+}
+
 interface Overview {
   health: Severity;
   problems: Problem[];
   streams: Stream[];
   consumers: Consumer[];
+  schedules: Schedule[];
 }
 
 type TenantState = "failing" | "late" | "warning" | "paused" | "ok";
@@ -190,6 +200,8 @@ interface Trace {
   stack: string | null;
   operator: string | null;
   next_attempt_at: string | null;
+  waits_for: string | null;
+  waiting: number;
 }
 
 interface Attempt {

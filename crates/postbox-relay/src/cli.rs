@@ -10,8 +10,8 @@ use crate::commands::scope::Scoped;
 use crate::commands::tenants::Reach;
 use crate::commands::{
     allow_sink, check, completions, config, consumers, dashboard, events, import, init, man, pause, publish, rebase,
-    receive, reconcile, recover, register, relay, repair, reset_copy, reshard, retire, run, schema, seek, setup,
-    status, tenants, trace, verify,
+    receive, reconcile, recover, register, relay, repair, reset_copy, reshard, retire, run, schedules, schema, seek,
+    setup, status, tenants, trace, verify,
 };
 use crate::config::{LogFormat, Settings, log_format};
 use crate::console;
@@ -90,6 +90,8 @@ enum Command {
     Events(events::Command),
     /// List, add, rename or remove the consumers that the database stores
     Consumers(consumers::Args),
+    /// List, add or remove the schedules, by which the relay publishes events at regular times
+    Schedules(Scoped<schedules::Args>),
     /// Stop a stream's deliveries, or a consumer's workers, until it is resumed
     #[command(after_help = pause::PAUSE_HELP)]
     Pause(Scoped<pause::Args>),
@@ -307,7 +309,11 @@ impl Command {
             Command::Setup(args) => block_on(setup::run(&service(), &args)),
             Command::Publish(args) => block_on(publish::run(&existing(), &args)),
             Command::Status(args) => block_on(status::run(&existing(), &args)),
-            Command::Check(args) => block_on(check::run(&existing(), &args)),
+            Command::Check(args) => {
+                config::require_database(settings)?;
+                block_on(check::run(&existing(), &args))
+            }
+            Command::Schedules(scoped) => block_on(schedules::run(&scoped.narrow(existing())?, scoped.args)),
             Command::Trace(args) => block_on(trace::run(&existing(), &args)),
             Command::AllowSink(args) => block_on(allow_sink::run(&existing(), &args)),
             Command::Reshard(scoped) => block_on(reshard::run(&scoped.narrow(existing())?, &scoped.args)),

@@ -1,6 +1,6 @@
 //! `postbox reset-copy`: deletes the work that a copy of a database has inherited in postbox's own outbox and queue.
 //!
-//! The consumers stay, and so does whatever describes the application's data: the inbox, the aggregates' sequence
+//! The consumers and the schedules stay, and so does whatever describes the application's data: the inbox, the aggregates' sequence
 //! numbers, stored responses and the audit trail. The tables that exist decide what is done, so any version works.
 
 use postbox_db::internal::location::Location;
@@ -51,7 +51,7 @@ pub(crate) async fn reset(location: &Location, reset: &Reset) -> Result<(), Sour
     Box::pin(objects::advance_sequences(location)).await?;
     let schema = Box::pin(Schema::open(location)).await?;
 
-    let statements = match schema.dialect {
+    let mut statements = match schema.dialect {
         Dialect::Postgres => {
             let limit_waits = vec!["SET LOCAL lock_timeout = '10s'".to_owned()];
             [limit_waits, schema.reset_consumers_sql(reset), schema.reset_postgres_outbox_sql(reset)].concat()
@@ -59,11 +59,22 @@ pub(crate) async fn reset(location: &Location, reset: &Reset) -> Result<(), Sour
         Dialect::MySql => [schema.reset_consumers_sql(reset), schema.reset_mysql_outbox_sql(reset)].concat(),
     };
 
+    // The copy owes no event for a time that has passed.
+    if schema.has("schedule") {
+        let restart = "SET next_at = NULL, since = current_timestamp(6)";
+        statements.insert(0, format!("UPDATE {}.schedule {restart}", schema.quoted));
+    }
+
     schema.connection.transaction(DELETE, statements).await.map(drop).map_err(|mut error| {
         let hint = "stop whatever uses this database, and repeat the command as the tables' owner";
         error.message = format!("{}; hint: {hint}", error.problem());
         error
     })
+}
+
+/// The version of the outbox that has added the table `schedule`.
+fn schedules_since(dialect: Dialect) -> i64 {
+    if dialect == Dialect::Postgres { 10 } else { 4 }
 }
 
 /// postbox's schema on PostgreSQL or MySQL.
@@ -87,12 +98,18 @@ impl Schema {
 
         let mut tables = connection.tables(&name).await?;
         let parts = if tables.iter().any(|table| table == "migration") {
-            connection.query(READ, format!("SELECT DISTINCT part FROM {quoted}.migration")).await?
+            connection.query(READ, format!("SELECT part, max(version) FROM {quoted}.migration GROUP BY part")).await?
         } else {
             Vec::new()
         };
 
-        let prefixes = Vec::from_iter(parts.iter().map(|part| part.text(0).replace("table_source", "table_")));
+        let mut prefixes = Vec::from_iter(parts.iter().map(|part| part.text(0).replace("table_source", "table_")));
+        if parts
+            .iter()
+            .any(|part| part.text(0) == "outbox" && part.int(1).is_ok_and(|at| at >= schedules_since(dialect)))
+        {
+            prefixes.push("schedule".into());
+        }
         tables.retain(|table| prefixes.iter().any(|prefix| table.starts_with(prefix)));
         if tables.is_empty() {
             return Err(refused(format!(

@@ -42,6 +42,7 @@ mod receipt;
 mod repeat;
 #[cfg(feature = "rusqlite")]
 pub mod rusqlite;
+mod schedule;
 pub mod schema;
 #[cfg(feature = "schemas")]
 mod schemas;
@@ -62,6 +63,7 @@ pub use event_id::to_event_id;
 pub use inbox::{InOrder, Inbox};
 pub use outbox::{Outbox, PublishError, Published, audit, next_seq, publish};
 pub use receipt::{Receipt, ReceiptError};
+pub use schedule::Schedule;
 #[cfg(feature = "schemas")]
 pub use schemas::{Schemas, SchemasError};
 use transaction::Value;

@@ -41,7 +41,7 @@ pub async fn audit(
 /// A handle to the outbox in one PostgreSQL schema. It holds no connection. Create it once and reuse it.
 #[derive(Clone, Debug)]
 pub struct Outbox {
-    schema: String,
+    pub(crate) schema: String,
     sql: String,
     payload_bytes_max: usize,
 }

@@ -1067,7 +1067,10 @@ END $postbox$;
 DO $postbox$ BEGIN
 IF NOT EXISTS (SELECT FROM "postbox".migration WHERE part = 'outbox' AND version = 10) THEN
 IF ARRAY[
-  'column lease.retention_error'
+  'column lease.retention_error', 'column schedule.name', 'key schedule.PRIMARY',
+  'column schedule.cron', 'column schedule.zone', 'column schedule.event_type',
+  'column schedule.payload', 'column schedule.since', 'column schedule.next_at',
+  'column schedule.error'
 ] <@ ARRAY(
 SELECT 'column ' || c.relname || '.' || a.attname
 FROM pg_class c
@@ -1479,9 +1482,107 @@ CROSS JOIN LATERAL (
     END,
     t.oldest_due) AS oldest_pending
 ) a;
+
+-- Schedules. When one is due, the relay publishes its event and advances `next_at`, in one transaction. Only the relay reads
+-- cron expressions, so it also computes the first due time.
+CREATE TABLE "postbox".schedule (
+  name       text COLLATE "C" PRIMARY KEY,
+  cron       text        NOT NULL,
+  zone       text        NOT NULL,
+  event_type text        NOT NULL,
+  payload    json        NOT NULL,
+  since      timestamptz NOT NULL DEFAULT clock_timestamp(),  -- when it got its `cron` and its `zone`
+  next_at    timestamptz,                                     -- null until a relay has computed it
+  error      text                                             -- why the relay cannot compute it
+);
+
+CREATE INDEX schedule_next ON "postbox".schedule (next_at);
+
+-- Adds a schedule, or replaces the one with this name. A time that is already due still gets its event.
+CREATE FUNCTION "postbox".store_schedule(name text, cron text, event_type text, payload json DEFAULT '{}', zone text DEFAULT 'UTC')
+RETURNS void
+LANGUAGE plpgsql
+AS $body$
+#variable_conflict use_variable
+BEGIN
+  IF (name ~ '^[-A-Za-z0-9_.:]{1,200}$') IS NOT TRUE THEN
+    RAISE EXCEPTION 'the name of a schedule must have 1 to 200 letters, digits or the characters - _ . :'
+      USING ERRCODE = 'PB012';
+  ELSIF (cron ~ '^ *(@[a-z]+|[^ ]+( +[^ ]+){4}) *$' AND length(cron) <= 1000) IS NOT TRUE THEN
+    RAISE EXCEPTION 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday'
+      USING ERRCODE = 'PB012';
+  ELSIF (length(event_type) BETWEEN 1 AND 1000 AND length(zone) BETWEEN 1 AND 100 AND payload IS NOT NULL) IS NOT TRUE THEN
+    RAISE EXCEPTION 'a schedule needs an event type, a JSON payload and a time zone'
+      USING ERRCODE = 'PB012';
+  ELSIF octet_length(payload::text) > "postbox".payload_max() THEN
+    RAISE EXCEPTION 'the payload has % bytes, at most % are taken', octet_length(payload::text), "postbox".payload_max()
+      USING ERRCODE = 'PB001';
+  END IF;
+
+  -- Every replica may store the same schedule at its start, and none of them must wait for another.
+  PERFORM FROM "postbox".schedule s
+  WHERE (s.name, s.cron, s.zone, s.event_type, s.payload::text) = (name, cron, zone, event_type, payload::text);
+  IF FOUND THEN
+    RETURN;
+  END IF;
+
+  INSERT INTO "postbox".schedule AS s (name, cron, zone, event_type, payload)
+  VALUES (name, cron, zone, event_type, payload)
+  ON CONFLICT ON CONSTRAINT schedule_pkey DO UPDATE
+  SET event_type = excluded.event_type, payload = excluded.payload;
+
+  UPDATE "postbox".schedule s
+  SET cron = cron, zone = zone, since = clock_timestamp(), error = NULL,
+    next_at = CASE WHEN s.next_at <= clock_timestamp() THEN s.next_at END
+  WHERE s.name = name AND (s.cron, s.zone) <> (cron, zone);
+END $body$;
+
+-- Does nothing if there is no such schedule.
+CREATE FUNCTION "postbox".remove_schedule(name text)
+RETURNS void
+LANGUAGE sql
+AS $body$
+  DELETE FROM "postbox".schedule s
+  WHERE s.name = $1
+$body$;
+
+COMMENT ON TABLE "postbox".schedule IS
+  'postbox: the schedules, whose events the relay publishes when they are due.';
+
+-- Whoever may publish may store schedules. A relay, which writes the cursor, may publish their events.
+DO $body$
+DECLARE
+  outbox  regclass := pg_typeof(NULL::"postbox".outbox)::text;
+  cursors regclass := pg_typeof(NULL::"postbox".cursor)::text;
+  home    text := (SELECT c.relnamespace::regnamespace::text FROM pg_catalog.pg_class c WHERE c.oid = outbox);
+  granted record;
+BEGIN
+  FOR granted IN
+    SELECT DISTINCT own.relation, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    FROM (
+      SELECT c.oid, coalesce(c.relacl, acldefault('r', c.relowner))
+      FROM pg_catalog.pg_class c
+      WHERE c.oid IN (outbox, cursors)
+      UNION ALL
+      SELECT t.attrelid, t.attacl
+      FROM pg_catalog.pg_attribute t
+      WHERE t.attrelid = outbox AND t.attname = 'event_type') own (relation, acl)
+    CROSS JOIN aclexplode(own.acl) a
+    WHERE a.privilege_type = 'INSERT'
+  LOOP
+    IF granted.relation = outbox THEN
+      EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON %1$s.schedule TO %2$s;
+        GRANT EXECUTE ON FUNCTION %1$s.store_schedule, %1$s.remove_schedule TO %2$s', home, granted.role);
+    ELSIF granted.role = 'PUBLIC' OR NOT has_table_privilege(granted.role::regrole, outbox, 'INSERT') THEN
+      EXECUTE format('GRANT SELECT, UPDATE (next_at, error) ON %1$s.schedule TO %2$s;
+        GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, headers) ON %1$s.outbox TO %2$s',
+        home, granted.role);
+    END IF;
+  END LOOP;
+END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, 'f3ac6d3d6a56dd06', 9);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '88523926d8bb0164', 9);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on
@@ -1511,7 +1612,7 @@ BEGIN
         'migration', 'outbox', 'outbox_0', 'outbox_1', 'outbox_2',
         'outbox_3', 'outbox_4', 'outbox_5', 'outbox_kept', 'cursor',
         'lease', 'relay', 'act', 'held', 'sequence',
-        'wake', 'lag', 'held_event')
+        'wake', 'lag', 'held_event', 'schedule')
     )
     SELECT oid
     FROM pg_class

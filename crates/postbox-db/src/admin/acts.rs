@@ -119,6 +119,8 @@ pub struct Act {
     pub archive: Option<PathBuf>,
     /// Discard only: restricts the operation to held events that have not changed for this long.
     pub unchanged: Option<Duration>,
+    /// Retry only: leaves alone the other dead events of the selected events' aggregates.
+    pub spares_dead: bool,
     /// The operator's name, for the audit log.
     pub who: String,
     /// The reason, for the audit log.
@@ -137,6 +139,7 @@ impl Act {
             rate: None,
             archive: None,
             unchanged: Some(after),
+            spares_dead: false,
             who: format!("relay {relay}"),
             why: Some("dead for longer than source.dead_retention".into()),
         }
@@ -187,6 +190,12 @@ impl Act {
         } else {
             "h.state"
         }
+    }
+
+    /// SQL for the states of the events that are retried with a dead event of their aggregate.
+    #[doc(hidden)]
+    pub fn sibling_states(&self) -> &'static str {
+        if self.spares_dead { "('retry')" } else { "('dead', 'retry')" }
     }
 
     /// Whether a retry also changes failed events although it does not select their state.
@@ -320,6 +329,7 @@ mod tests {
                 rate: None,
                 archive: None,
                 unchanged: None,
+                spares_dead: false,
                 who,
                 why: None,
             }

@@ -12,6 +12,7 @@ use crate::admin::erasure::{Erased, Erasure};
 use crate::admin::history::{Archive, ArchiveRequest};
 use crate::admin::leases::{HeldLease, LeaseReport};
 use crate::admin::scan::{Scanned, Visit};
+use crate::admin::schedules::{ScheduleChange, ScheduleStatus};
 use crate::error::refused;
 use async_trait::async_trait;
 use postbox::schema::Part;
@@ -276,6 +277,17 @@ pub trait Admin: Send + Sync {
     /// Writes one event in its own transaction.
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
         Err(unsupported("publish", self.name()))
+    }
+
+    /// The stored schedules, by name. Only postbox's own outbox on PostgreSQL and MySQL has any.
+    #[doc(hidden)]
+    async fn schedules(&self) -> Result<Vec<ScheduleStatus>, SourceError> {
+        Ok(Vec::new())
+    }
+
+    #[doc(hidden)]
+    async fn change_schedule(&self, change: ScheduleChange<'_>) -> Result<(), SourceError> {
+        Err(unsupported("a schedule", self.name()))
     }
 
     /// For each stream that has published the event, the time from its write to that record.

@@ -11,6 +11,7 @@ mod interface;
 pub mod leases;
 pub mod pause;
 pub mod scan;
+pub mod schedules;
 pub mod search;
 mod types;
 

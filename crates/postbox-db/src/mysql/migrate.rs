@@ -31,7 +31,8 @@ const ALREADY_EXISTS: [u16; 5] = [1050, 1060, 1061, 1304, 1537];
 const KEEPS_OWNER_FROM: [(&str, i32, &str); 2] = [("queue", 5, "take"), ("inbox", 3, "accept")];
 
 /// The tables and views that a step adds to a part in use. Each gets the grants of the older table beside it.
-const TABLES_GRANTED_LIKE: [((&str, i32), &str, &str); 6] = [
+const TABLES_GRANTED_LIKE: [((&str, i32), &str, &str); 7] = [
+    (SCHEDULE_STEP, "schedule", "outbox_sequence"),
     (("inbox", 3), "inbox_horizon", "inbox"),
     (("queue", 7), "queue_unhandled", "queue"),
     (("queue", 8), "queue_type", "queue"),
@@ -39,6 +40,9 @@ const TABLES_GRANTED_LIKE: [((&str, i32), &str, &str); 6] = [
     (("queue", 8), "queue_outage", "queue"),
     (("queue", 9), "queue_wanted", "queue_declaration"),
 ];
+
+/// The step that adds schedules. Its procedures get the grants of `publish`.
+const SCHEDULE_STEP: (&str, i32) = ("outbox", 4);
 
 /// The step that adds the procedure `join_queue`, which every worker calls, and replaces `dispatch_leases`.
 const JOIN_QUEUE_STEP: (&str, i32) = ("queue", 9);
@@ -249,6 +253,11 @@ impl Step<'_> {
 
         for (_, table, model) in TABLES_GRANTED_LIKE.iter().filter(|(step, ..)| *step == this_step) {
             replacement::copy_table_grants(self.conn, self.database, model, table).await;
+        }
+        if this_step == SCHEDULE_STEP {
+            for routine in ["store_schedule", "remove_schedule"] {
+                replacement::copy_routine_grants(self.conn, self.database, "publish", routine).await;
+            }
         }
         if this_step == JOIN_QUEUE_STEP {
             for (routine, model) in GRANTED_LIKE {

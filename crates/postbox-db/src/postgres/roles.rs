@@ -41,10 +41,11 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
     let relay = quote(relay);
     text += &format!(
         "\n-- Writer: may call publish(), INSERT, and read generated values, as ORMs do with RETURNING.\n\
-         -- It cannot read payloads or headers, or set the columns txid, id and bin.\n\
+         -- It cannot read the events' payloads or headers, or set the columns txid, id and bin.\n\
          GRANT USAGE ON SCHEMA {schema} TO {writer};\n\
          GRANT INSERT ({WRITER_COLUMNS}) ON {schema}.outbox TO {writer};\n\
          GRANT SELECT ({GENERATED_COLUMNS}) ON {schema}.outbox TO {writer};\n\
+         GRANT SELECT, INSERT, UPDATE, DELETE ON {schema}.schedule TO {writer};\n\
          {execute_functions}\
          \n-- Relay: reads events, records progress, truncates partitions. It need not be a superuser.\n\
          -- It also calls pg_control_system(), which PUBLIC may execute by default.\n\
@@ -53,6 +54,9 @@ pub fn roles_script(schema: &str, writer: &str, relay: &str) -> Result<String, S
          GRANT INSERT, DELETE ON {schema}.cursor TO {relay};\n\
          GRANT UPDATE (bin) ON {schema}.outbox TO {relay}; \
            -- to move held events out of a partition before truncation\n\
+         GRANT UPDATE (next_at, error) ON {schema}.schedule TO {relay};\n\
+         GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, headers) \
+           ON {schema}.outbox TO {relay}; -- for schedules\n\
          GRANT INSERT, DELETE ON {schema}.outbox_kept TO {relay};\n\
          GRANT INSERT, UPDATE, DELETE ON {schema}.lease TO {relay};\n\
          GRANT INSERT, UPDATE, DELETE ON {schema}.held, {schema}.relay TO {relay};\n\

@@ -121,6 +121,16 @@ impl Connection {
         Ok(Connection::spawn(Driver::Postgres(Arc::new(session)), Dialect::Postgres, Purpose::Admin, false))
     }
 
+    /// Uses a session that others may share, so each request must be a single statement.
+    pub fn over(session: Arc<Session>) -> Connection {
+        let is_shared = session.is_shared();
+        Connection::spawn(Driver::Postgres(session), Dialect::Postgres, Purpose::Admin, is_shared)
+    }
+
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
     /// The state connection that a relay in this process has open to the server. See the module `borrowed` for its limits.
     pub fn borrow_from_relay(server: &Server) -> Option<Connection> {
         let session = open_state_session(server.postgres_url()?)?;

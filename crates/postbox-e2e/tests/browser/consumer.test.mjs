@@ -70,6 +70,19 @@ scenario("a new consumer appears, with a problem of any kind", {}, async (page) 
   await page.unrouteAll({ behavior: "ignoreErrors" });
 });
 
+scenario("a new consumer does not clear what is being typed", { path: "#/events" }, async (page) => {
+  await page.getByLabel("Event type").fill("order.pl");
+  await page.getByRole("heading", { name: "Events" }).click();
+
+  const asked = page.waitForResponse("**/api/v1/session?*");
+  await amend(page, "overview", ({ consumers }) => consumers.push({ ...consumers[0], consumer: "mail" }));
+  await asked;
+  await page.waitForResponse("**/api/v1/overview?*");
+
+  assert.equal(await page.getByLabel("Event type").inputValue(), "order.pl");
+  await page.unrouteAll({ behavior: "ignoreErrors" });
+});
+
 scenario("a phone shows the dead events first", { viewport: { width: 375, height: 760 } }, async (page) => {
   const heading = await page.getByRole("columnheader", { name: "Dead" }).boundingBox();
   assert.ok(heading.x + heading.width < 375 && heading.y < 760, JSON.stringify(heading));

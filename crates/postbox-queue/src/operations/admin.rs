@@ -20,6 +20,11 @@ pub(super) fn time(row: &Row, column: impl Column) -> Result<Option<String>, Sou
     Ok(row.micros(column)?.map(rfc3339))
 }
 
+/// The error in a row of `queue_event`. That of an ignored event only says why it is kept.
+pub(super) fn failure(row: &Row) -> Option<String> {
+    row.optional_string("error").filter(|_| row.text("state") != "ignored")
+}
+
 fn parse_id(event_id: &str) -> Result<Uuid, SourceError> {
     event_id.parse().map_err(|_| refused(format!("the event id {event_id:?} is not a UUID")))
 }
@@ -54,7 +59,11 @@ impl Queue {
 
     /// The groups of the selection's consumers that can have an event in one of these states.
     fn groups_of<'a>(&'a self, selection: &'a Selection, states: &[String]) -> Vec<Group<'a>> {
-        Group::all(selection.stream.as_ref().map_or(&self.consumers, std::slice::from_ref), states)
+        Group::all(self.consumers_of(selection), states)
+    }
+
+    fn consumers_of<'a>(&'a self, selection: &'a Selection) -> &'a [String] {
+        selection.stream.as_ref().map_or(&self.consumers, std::slice::from_ref)
     }
 
     /// The selection's condition on [`Queue::events_sql`], apart from its states and its event ids.
@@ -64,7 +73,7 @@ impl Queue {
         let mut conditions = name_filter(dialect, selection, names);
 
         // With the plain column, PostgreSQL could read the consumer's events through the primary key.
-        let consumers = dialect.literals(selection.stream.as_ref().map_or(&*self.consumers, std::slice::from_ref));
+        let consumers = dialect.literals(self.consumers_of(selection));
         conditions.push(format!("concat(consumer) IN {consumers}"));
 
         for (moment, operator) in [(selection.since, ">="), (selection.until, "<")] {
@@ -161,7 +170,7 @@ impl Admin for Queue {
                 state: row.text("state"),
                 attempts: row.int("attempts")? as u32,
                 written_at: time(row, "received_us")?.unwrap_or_default(),
-                error: row.optional_string("error"),
+                error: failure(row),
             })
         };
         self.query_by_index("list the events", list_events).await?.iter().map(listed).collect()

@@ -85,6 +85,12 @@ impl ConsumerStatus {
         work.needs_worker && may_run && self.live_workers() == 0 && !has_taker
     }
 
+    /// The consumer's rate, if events are ready and workers could take them.
+    pub fn limiting_rate(&self) -> Option<&str> {
+        let may_run = self.pause.is_none() && self.handler_pause.is_none() && self.may_replace.is_none();
+        self.work.rate_max.as_deref().filter(|_| self.pending > 0 && may_run && !self.is_copy && !self.lacks_worker())
+    }
+
     /// The handler that has run for longest, if that is long.
     pub fn slow_handler(&self) -> Option<&Running> {
         self.work.running.first().filter(|running| running.duration >= LONG)

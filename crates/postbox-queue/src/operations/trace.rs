@@ -3,7 +3,7 @@
 //! The inbox, which drops duplicates, has the id of each event that has arrived. An event that is there but no longer in the
 //! queue counts as applied, unless it was ignored.
 
-use super::admin::time;
+use super::admin::{failure, time};
 use crate::database::events::{DETAILS, Rows};
 use crate::database::queue::{HAS_STEPPED_ASIDE, Queue};
 use crate::store::ignored::SHARED;
@@ -87,6 +87,36 @@ impl Queue {
         rows.iter().map(|row| Ok((row.text(0), time(row, 1)?.unwrap_or_default()))).collect()
     }
 
+    /// The ids of the first events in the lane that has this event, at most `limit`. Empty if the event is in no lane.
+    pub async fn lane_of(&self, consumer: &str, event: Uuid, limit: usize) -> Result<Vec<String>, SourceError> {
+        const ACTION: &str = "read the event's lane";
+        const IS_IN_LANE: &str = "concat(state) IN ('new', 'suspect', 'dead')";
+
+        let name = self.dialect.literal(consumer);
+        let Rows { table, condition, .. } = self.rows_with_ids(&[event]);
+        let find_lane = format!(
+            "SELECT {lane}
+             FROM {table}
+             WHERE {condition} AND concat(consumer) = {name} AND {IS_IN_LANE}",
+            lane = self.uuid_text_sql("lane"),
+        );
+        let rows = self.query_by_index(ACTION, find_lane).await?;
+        let Some(lane) = rows.first().and_then(|row| row.text(0).parse().ok()) else { return Ok(Vec::new()) };
+
+        let read_lane = format!(
+            "SELECT {event_id}
+             FROM {schema}.queue{by_key}
+             WHERE consumer = {name} AND lane = {lane} AND {IS_IN_LANE}
+             ORDER BY id
+             LIMIT {limit}",
+            event_id = self.uuid_text_sql("event_id"),
+            schema = self.schema,
+            by_key = self.dialect.force_index("PRIMARY"),
+            lane = self.uuid_sql(lane),
+        );
+        Ok(self.query_by_index(ACTION, read_lane).await?.iter().map(|row| row.text(0)).collect())
+    }
+
     /// The states of several events, by their ids. It leaves out when they were applied, which is slow to find.
     pub async fn states(&self, events: &[Uuid]) -> Result<BTreeMap<String, Vec<Trace>>, SourceError> {
         if events.is_empty() {
@@ -162,7 +192,7 @@ fn trace(row: &Row) -> Result<Trace, SourceError> {
         published_at: time(row, "applied_us")?,
         relay: None,
         attempts: row.int("attempts")? as u32,
-        error: row.optional_string("error"),
+        error: failure(row),
         operator: None,
     })
 }

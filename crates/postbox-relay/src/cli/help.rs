@@ -4,7 +4,7 @@ use clap::builder::Styles;
 
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Set up", &["init", "setup", "check", "config", "import", "verify"]),
-    ("Run", &["run", "relay", "receive", "publish"]),
+    ("Run", &["run", "relay", "receive", "publish", "schedules"]),
     ("Find a problem", &["status", "dashboard", "trace", "reconcile"]),
     ("Handle an incident", &["events", "pause", "resume", "seek"]),
     ("Deploy a change", &["consumers", "schema", "allow-sink", "reshard", "retire"]),

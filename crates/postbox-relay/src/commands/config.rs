@@ -56,6 +56,17 @@ pub(crate) fn note_missing_url(settings: &Settings) {
     }
 }
 
+/// Refuses a configuration that names neither a database nor a sink, as in a shell without `DATABASE_URL`.
+pub(crate) fn require_database(settings: &Settings) -> Result<(), Failure> {
+    let main = settings.stream.get(crate::config::MAIN_STREAM).filter(|main| main.sink_is_implicit);
+
+    if settings.tenants.is_none() && main.is_some_and(|main| settings.database_of(main).is_default()) {
+        return Err(Failure::usage("no database is configured")
+            .remedy("set DATABASE_URL, as in postgres://USER:PASSWORD@HOST/DATABASE"));
+    }
+    Ok(())
+}
+
 pub(crate) fn print_default() -> Result<(), Failure> {
     print(DEFAULT_TOML)
 }

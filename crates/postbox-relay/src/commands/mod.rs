@@ -27,6 +27,7 @@ pub(crate) mod reset_copy;
 pub(crate) mod reshard;
 pub(crate) mod retire;
 pub(crate) mod run;
+pub(crate) mod schedules;
 pub(crate) mod schema;
 pub(crate) mod scope;
 pub(crate) mod seek;

@@ -2,9 +2,9 @@
 
 use super::output::{Format, print, print_json};
 use crate::failure::Failure;
-use crate::identity;
 use crate::service::Service;
-use postbox_sources::admin::PauseChange;
+use crate::{escape, identity};
+use postbox_sources::admin::{Pause, PauseChange};
 use serde_json::json;
 
 pub(crate) const PAUSE_HELP: &str = "\
@@ -38,8 +38,9 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(), Failure> {
     let stream = service.pausable_name(args.stream.as_deref())?;
+    let change = PauseChange::new(stream, pauses, identity::operator(), args.why);
     // The change's id in `postbox events log`, or `None` if the stream was in that state already.
-    let record = service.set_paused(&PauseChange::new(stream, pauses, identity::operator(), args.why)).await?;
+    let record = service.set_paused(&change).await?;
 
     let is_consumer = service.settings.receive.contains_key(stream);
     if is_consumer && pauses {
@@ -59,10 +60,15 @@ pub(crate) async fn run(service: &Service, args: Args, pauses: bool) -> Result<(
         "its relays stop sending at their next lease renewal"
     };
 
+    let earlier = service.earlier_pause(&change, record).await?.map(|Pause { who, why, since, .. }| {
+        let why = why.map(|why| format!(" ({why})")).unwrap_or_default();
+        escape::line(&format!(", at {since} by {who}{why}"))
+    });
+
     let result = match (record, pauses) {
         (Some(_), true) => format!("{kind} {stream} is paused; {effect}\n"),
         (Some(_), false) => format!("{kind} {stream} is resumed\n"),
-        (None, true) => format!("{kind} {stream} was paused already\n"),
+        (None, true) => format!("{kind} {stream} was paused already{}\n", earlier.unwrap_or_default()),
         (None, false) => format!("{kind} {stream} was not paused\n"),
     };
     print(&service.settings.label(stream, &result))

@@ -15,7 +15,7 @@ const WARNING: &str = "This includes the events that were written after the copy
 #[derive(Clone, Debug, clap::Args)]
 #[command(after_help = "\
 Deletes all events and timers in postbox's own outbox, the streams' progress and sinks, the queued events, and the
-consumers' positions in brokers. Consumers, the inbox and your own tables stay. Connect as the tables' owner.
+consumers' positions in brokers. Consumers, schedules, the inbox and your own tables stay. Connect as the tables' owner.
 
 It refuses a database that has another name, one that is in use, and one that it cannot recognize as a copy. If the
 database replaces the original, run `postbox rebase` instead.

@@ -8,7 +8,7 @@ pub(crate) struct Scoped<A: clap::Args> {
     #[command(flatten)]
     pub(crate) args: A,
     /// Only these sources; separate several by commas. `default` is the one without a name
-    #[arg(long, value_name = "NAME", value_delimiter = ',')]
+    #[arg(long, global = true, value_name = "NAME", value_delimiter = ',')]
     source: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! `postbox status`: prints the progress of the consumers, their workers and the streams, in that order.
+//! `postbox status`: prints the progress of the consumers, their workers and the streams, and then the schedules.
 
 mod consumers;
 mod streams;
@@ -7,7 +7,7 @@ mod tenants;
 use super::output::{Format, print, print_json, report_errors};
 use crate::config::show_duration;
 use crate::failure::Failure;
-use crate::service::{Consumer, Partial, Service, ShardStatus};
+use crate::service::{Consumer, Partial, Service, ShardStatus, StoredSchedule};
 use crate::{console, escape};
 use postbox_engine::internal::split_hint;
 use postbox_sources::admin::Pause;
@@ -45,7 +45,8 @@ Streams, with one row per shard:
   LAST SETTLED   Time since the stream last recorded progress
   RETAINED       PostgreSQL: age of the oldest partition, if it exceeds 1.5 times the retention
 
-In the JSON, the consumers' objects follow those of the shards, and have the key `consumer`.
+In the JSON, the consumers' objects follow those of the shards, and have the key `consumer`. The schedules' objects come
+last, and have the key `schedule`.
 
 With [tenants], there is one row for each of the 20 worst tenants. The JSON has the objects of all tenants, each with the
 keys `tenant` and `tenant_state`. The counts include those of consumers. A tenant has a relay only while it has events.
@@ -68,11 +69,14 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
     let consumers = service.consumers().await;
     errors.extend(consumers.errors);
     let consumers = consumers.value;
+    // A role that may read only the view `lag` gets no schedules. `postbox check` reports that error.
+    let schedules = if value.is_some() { service.schedules().await.value } else { Vec::new() };
 
     if args.format.json {
         if value.is_some() || !consumers.is_empty() {
             let shards = value.iter().flat_map(|status| &status.shards).map(ShardStatus::to_json);
-            print_json(&shards.chain(consumers.iter().map(Consumer::to_json)).collect())?;
+            let objects = shards.chain(consumers.iter().map(Consumer::to_json));
+            print_json(&objects.chain(schedules.iter().map(StoredSchedule::to_json)).collect())?;
         }
         return report_errors(errors);
     }
@@ -86,6 +90,7 @@ pub(crate) async fn run(service: &Service, args: &Args) -> Result<(), Failure> {
         Some(status) => sections.push(Box::pin(streams::section(&status)).await),
     }
 
+    sections.extend((!schedules.is_empty()).then(|| super::schedules::table(&schedules)));
     print(&without_repeated_hints(&sections.join("\n")))?;
     report_errors(errors)
 }

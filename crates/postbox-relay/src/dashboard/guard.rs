@@ -13,7 +13,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use subtle::ConstantTimeEq;
 
-const BODY_BYTES_MAX: usize = 16 << 10;
+/// Has room for the ids of the largest group of dead events.
+const BODY_BYTES_MAX: usize = 128 << 10;
 const URI_BYTES_MAX: usize = 8 << 10;
 
 const RESPONSE_HEADERS: [(&str, &str); 7] = [

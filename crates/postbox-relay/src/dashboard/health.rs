@@ -135,7 +135,9 @@ pub(super) fn diagnose_consumer(consumer: &Consumer<'_>, lag_max: Duration) -> V
         status.lag.filter(|lag| *lag > lag_max && status.may_replace.is_none() && status.handler_pause.is_none())
     {
         let lag = show_duration(Duration::from_secs(lag.as_secs()));
-        add(Failing, "lag", format!("An event has waited {lag}"), "check the workers and dead events");
+        let of_rate = status.limiting_rate().map(|rate| format!("events start at the consumer's rate of {rate}"));
+        let hint = of_rate.as_deref().unwrap_or("check the workers and dead events");
+        add(Failing, "lag", format!("An event has waited {lag}"), hint);
     }
 
     if status.dead > 0 {

@@ -8,11 +8,15 @@ use axum::Json;
 use axum::extract::rejection::JsonRejection;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use postbox_sources::acts::Verb;
 use postbox_sources::admin::PauseChange;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
 use std::sync::Arc;
+use uuid::Uuid;
 
 const OPERATOR_CHARS_MAX: usize = 100;
 const REASON_CHARS_MAX: usize = 1_000;
@@ -23,7 +27,8 @@ const REASON_CHARS_MAX: usize = 1_000;
 pub(super) struct Body {
     /// The count that the operator has confirmed.
     expected: Option<u64>,
-    /// The fingerprint of the preview that the operator has confirmed. Only the preview of a group has one.
+    /// The fingerprint of the preview that the operator has confirmed. Only the preview of a group has one. It is the
+    /// ids of the counted events in base64, so any server can carry out what another has counted.
     fingerprint: Option<String>,
     operator: Option<String>,
     reason: Option<String>,
@@ -45,6 +50,14 @@ impl Body {
             }
         }
         Ok(body)
+    }
+
+    fn counted(&self) -> Result<Option<BTreeSet<Uuid>>, ApiError> {
+        let Some(fingerprint) = &self.fingerprint else { return Ok(None) };
+        let bytes =
+            STANDARD.decode(fingerprint).map_err(|_| ApiError::invalid("the fingerprint is not that of a count"))?;
+
+        Ok(Some(bytes.as_chunks().0.iter().copied().map(Uuid::from_bytes).collect()))
     }
 
     /// A token does not identify a person, so the log says where the name comes from.
@@ -72,13 +85,24 @@ async fn plan<'a>(
         _ => (None, None),
     };
     let group = parameters.one("group")?;
+    let counted = body.counted()?;
 
     app.query(async {
         let (selection, filter) = parameters.into_search(app, service).await?;
         let operator = body.who();
         let reason = body.reason.clone();
-        let request =
-            OperationRequest { verb, selection, filter, group, to, rate, from_archive: false, operator, reason };
+        let request = OperationRequest {
+            verb,
+            selection,
+            filter,
+            group,
+            counted,
+            to,
+            rate,
+            from_archive: false,
+            operator,
+            reason,
+        };
         Ok(service.plan_operation(request, &mut |_| ()).await?)
     })
     .await
@@ -106,8 +130,8 @@ pub(super) async fn preview(
     if !notes.is_empty() {
         preview["notes"] = json!(notes);
     }
-    if let Some(fingerprint) = &plan.fingerprint {
-        preview["fingerprint"] = json!(fingerprint);
+    if let Some(events) = &plan.group_events {
+        preview["fingerprint"] = json!(STANDARD.encode(Vec::from_iter(events.iter().flat_map(|id| id.into_bytes()))));
     }
     Ok(Json(preview))
 }
@@ -133,8 +157,8 @@ pub(super) async fn execute(
         let error = conflict(format!("{} events match now, but only {expected} were confirmed", plan.total()));
         return Err(error.hint("confirm the new count, or add an end time to the selection"));
     }
-    if body.fingerprint.is_some() && body.fingerprint != plan.fingerprint {
-        let error = conflict("the group has changed since its events were counted".into());
+    if body.fingerprint.is_some() && plan.total() == 0 {
+        let error = conflict("the counted events have left the group".into());
         return Err(error.hint("confirm the new count"));
     }
 
@@ -181,5 +205,7 @@ pub(super) async fn pause_or_resume(
     let change = PauseChange::new(stream, verb == "pause", body.who(), body.reason);
     let record = app.query(async { Ok(scope.service.set_paused(&change).await?) }).await?;
     app.invalidate(&scope);
-    Ok(Json(json!({ "stream": change.stream, "paused": change.pauses, "record": record })))
+
+    let earlier = app.query(async { Ok(scope.service.earlier_pause(&change, record).await?) }).await?;
+    Ok(Json(json!({ "stream": change.stream, "paused": change.pauses, "record": record, "earlier_pause": earlier })))
 }

@@ -6,7 +6,8 @@ use super::error::ApiError;
 use super::health::{self, Problem, Severity};
 use super::scope::Scope;
 use crate::monitor::{Monitor, locked};
-use crate::service::{Consumer, Service, ShardStatus, Status};
+use crate::service::{Consumer, Service, ShardStatus, Status, StoredSchedule};
+use postbox_engine::internal::split_hint;
 use postbox_sinks::registry::SinkType;
 use postbox_sources::admin::StreamStatus;
 use serde::Serialize;
@@ -109,7 +110,7 @@ pub(super) async fn overview(app: &App, scope: &Scope) -> Result<Value, ApiError
         let sampled = tokio::time::timeout(app.section.query_timeout, sample(app, scope, &mut last)).await;
         last.overview = sampled.unwrap_or_else(|_| {
             let error = ApiError::invalid("the database did not answer in time").hint("run `postbox check`");
-            render(vec![database_problem(error)], &[], &[])
+            render(vec![database_problem(error)], &[], &[], &[])
         });
 
         let interval = (started.elapsed() * COST_FACTOR).clamp(INTERVAL_MIN, IDLE_INTERVAL);
@@ -122,7 +123,18 @@ fn database_problem(ApiError { error, hint, .. }: ApiError) -> Problem {
     Problem { severity: Severity::Failing, stream: None, code: "database", message: error, hint }
 }
 
-fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value]) -> Value {
+fn schedule_problem(problem: String) -> Problem {
+    let (message, hint) = split_hint(&problem);
+    Problem {
+        severity: Severity::Warning,
+        stream: None,
+        code: "schedule",
+        message: message.into(),
+        hint: hint.map(Into::into),
+    }
+}
+
+fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value], schedules: &[Value]) -> Value {
     problems.sort_by_key(|problem| std::cmp::Reverse(problem.severity));
     let health = problems.first().map_or(Severity::Ok, |problem| problem.severity);
 
@@ -132,6 +144,7 @@ fn render(mut problems: Vec<Problem>, streams: &[Value], consumers: &[Value]) ->
         "problems": problems,
         "streams": streams,
         "consumers": consumers,
+        "schedules": schedules,
     })
 }
 
@@ -143,6 +156,8 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
     let needs_relay = settings.tenant.is_none();
 
     let status = service.status().await;
+    // The status query reports a database that fails.
+    let schedules = if status.value.is_some() { service.schedules().await.value } else { Vec::new() };
     let Status { mut shards, unstarted } = status.value.unwrap_or_default();
     // An error may quote a payload after its first line. `redact` cuts that off, unless the dashboard shows payloads.
     app.redact(shards.iter_mut().flat_map(|shard| shard.status.last_error.iter_mut().chain(&mut shard.stall)));
@@ -180,6 +195,8 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
     problems.extend(consumers.errors.into_iter().map(|error| database_problem(error.into())));
     problems.extend(consumers.value.iter().flat_map(|consumer| health::diagnose_consumer(consumer, lag_max)));
 
+    problems.extend(schedules.iter().filter_map(StoredSchedule::problem).map(schedule_problem));
+
     // With `[tenants]`, the relay's reasons are about all tenants, and may quote the error of another one.
     if !app.has_tenants() {
         add_readiness_problems(app, &mut problems);
@@ -190,7 +207,9 @@ async fn sample(app: &App, Scope { service, sampler }: &Scope, last: &mut LastSa
         streams: measures,
         consumers: consumers.value.iter().map(measure_consumer).collect(),
     });
-    render(problems, &streams, &Vec::from_iter(consumers.value.iter().map(Consumer::to_json)))
+
+    let consumers = Vec::from_iter(consumers.value.iter().map(Consumer::to_json));
+    render(problems, &streams, &consumers, &Vec::from_iter(schedules.iter().map(StoredSchedule::to_json)))
 }
 
 /// The relay in this process knows more than the database's status, so its report replaces that of the same problem.

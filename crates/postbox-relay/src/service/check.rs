@@ -134,6 +134,7 @@ impl Service {
         if report.problems() == 0 {
             report.findings.extend(self.check_expiry().await);
             report.findings.extend(self.check_exposure().await);
+            report.findings.extend(self.check_schedules().await);
 
             // Parts that are valid on their own may still conflict.
             report.add(
@@ -172,6 +173,7 @@ impl Service {
         report.findings.extend(self.check_stored_consumers().await);
         report.findings.extend(self.check_expiry().await);
         report.findings.extend(self.check_exposure().await);
+        report.findings.extend(self.check_schedules().await);
         report.with_each_cause_once()
     }
 

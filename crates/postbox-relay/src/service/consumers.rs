@@ -79,6 +79,7 @@ impl Consumer<'_> {
             "workers": work.map(|work| Vec::from_iter(work.workers.iter().map(worker_json))),
             "running": work.map(|work| Vec::from_iter(work.running.iter().map(running_json))),
             "rate": work.map(|work| work.rate),
+            "rate_max": status.work.rate_max,
             "unhandled": work.map(|work| work.unhandled),
             "aside": work.map(|work| work.aside.values().sum::<u64>()),
             "failures": work.map(|work| work.failures),

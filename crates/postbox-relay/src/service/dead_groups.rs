@@ -7,7 +7,7 @@
 use super::error::Error;
 use super::sources::{Partial, Service};
 use postbox_sources::acts::{Listed, Selection};
-use postbox_sources::admin::{ErrorMatch, Filter};
+use postbox_sources::admin::Filter;
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,11 +20,10 @@ const GROUPED_EVENTS_MAX: usize = 5_000;
 /// The dead events of one stream or consumer that have the same error.
 #[derive(Debug, Serialize)]
 pub(crate) struct DeadGroup {
-    /// Selects the group. It stays the same for as long as `stream` and `error` do.
+    /// Selects the group. It stays the same while events join and leave, even if the title changes.
     pub(super) id: String,
     pub(crate) stream: String,
-    /// The group's title: the first line of its errors, with `*` for the values in which they differ. No other group of
-    /// the stream has the same title.
+    /// The group's title: the first line of its errors, with `*` for the values in which they differ.
     pub(super) error: String,
     count: usize,
     event_types: BTreeSet<String>,
@@ -85,29 +84,16 @@ fn group(events: &[Listed], is_consumer: impl Fn(&str) -> bool) -> DeadGroups {
 
 fn group_equal(members: &[&Member<'_>]) -> Vec<DeadGroup> {
     let by_line = partition(members.iter().copied(), |member| member.line.clone());
-    by_line.into_iter().map(|(line, equal)| summarize(line, &equal)).collect()
+    by_line.into_iter().map(|(line, equal)| summarize(&line, line.clone(), &equal)).collect()
 }
 
 fn group_similar(members: &[&Member<'_>]) -> Vec<DeadGroup> {
-    let mut groups = Vec::new();
-    let mut ungrouped: BTreeSet<&str> = BTreeSet::new();
+    // Equal lines stay together, so a word stands for the aggregate only if it does so in all of them.
+    let by_line = partition(members.iter().copied(), |member| member.line.as_str());
+    let shapes = BTreeMap::from_iter(by_line.iter().map(|(line, equal)| (*line, words_without_values(line, equal))));
 
-    for similar in partition(members.iter().copied(), words_without_values).into_values() {
-        let pattern = common_pattern(&similar);
-        let filter = ErrorMatch::Pattern(pattern.clone());
-        let selected = members.iter().filter(|member| filter.matches(&member.line));
-
-        // `*` also matches words that are not values, and a title must not describe the events of another group.
-        if similar.len() > 1 && selected.count() == similar.len() {
-            groups.push(summarize(pattern, &similar));
-        } else {
-            ungrouped.extend(similar.iter().map(|member| member.line.as_str()));
-        }
-    }
-
-    let others = Vec::from_iter(members.iter().copied().filter(|member| ungrouped.contains(member.line.as_str())));
-    groups.extend(group_equal(&others));
-    groups
+    let by_shape = partition(members.iter().copied(), |member| &shapes[member.line.as_str()]);
+    by_shape.into_iter().map(|(shape, similar)| summarize(shape, common_pattern(&similar), &similar)).collect()
 }
 
 /// Splits items by their key, and keeps their order. No part is empty.
@@ -122,12 +108,13 @@ fn partition<'a, T, K: Ord>(
     parts
 }
 
-fn summarize(pattern: String, members: &[&Member<'_>]) -> DeadGroup {
+/// `key` is what the members have in common.
+fn summarize(key: &impl Hash, pattern: String, members: &[&Member<'_>]) -> DeadGroup {
     let newest = members[0].event;
     let times = members.iter().map(|member| &member.event.written_at);
 
     DeadGroup {
-        id: fingerprint(&(&newest.stream, &pattern)),
+        id: fingerprint(&(&newest.stream, key)),
         stream: newest.stream.clone(),
         error: pattern,
         count: members.len(),
@@ -140,7 +127,7 @@ fn summarize(pattern: String, members: &[&Member<'_>]) -> DeadGroup {
 }
 
 /// A short text that stands for a value of any size. It is not stored, so it may differ between releases.
-pub(super) fn fingerprint(value: &impl Hash) -> String {
+fn fingerprint(value: &impl Hash) -> String {
     let mut hasher = DefaultHasher::new();
     value.hash(&mut hasher);
 
@@ -174,14 +161,14 @@ fn words(line: &str) -> Vec<&str> {
     words
 }
 
-/// The line's words, with `None` for each value.
-fn words_without_values<'a>(member: &'a Member<'_>) -> Vec<Option<&'a str>> {
+/// The words of the line that these members have, with `None` for each value.
+fn words_without_values<'a>(line: &'a str, members: &[&Member<'_>]) -> Vec<Option<&'a str>> {
     let is_value = |word: &str| {
-        let is_aggregate_id = word.trim_end_matches('.') == member.event.aggregate_id;
+        let is_aggregate_id = members.iter().all(|member| word.trim_end_matches('.') == member.event.aggregate_id);
         is_aggregate_id || word.contains(|character: char| character.is_ascii_digit() || character == '@')
     };
 
-    words(&member.line).into_iter().map(|word| (!is_value(word)).then_some(word)).collect()
+    words(line).into_iter().map(|word| (!is_value(word)).then_some(word)).collect()
 }
 
 /// The members' line, with `*` for each word in which they differ.
@@ -241,9 +228,9 @@ mod tests {
     }
 
     #[test]
-    fn no_pattern_selects_the_events_of_another_group() {
+    fn a_differently_worded_error_does_not_break_up_a_group() {
         let errors = ["invalid order 1", "invalid order 2", "invalid order total"];
-        assert_eq!(groups("billing", &errors), errors.map(|error| format!("1 {error}")));
+        assert_eq!(groups("billing", &errors), ["2 invalid order *", "1 invalid order total"]);
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! `databases()` are the outboxes, `queues()` are the consumers' queues, and `stores()` are both. An `Admin` queries one of them.
 
+use super::blocking::Blocking;
 use super::error::{Error, ErrorKind};
 use super::search;
 use super::sources::{Partial, Service};
@@ -31,6 +32,8 @@ pub(crate) struct EventDetail {
     pub(crate) due_at: Option<String>,
     /// When it is attempted again, for each stream and consumer in which it has failed.
     pub(crate) next_attempts: DueTimes,
+    /// One for each of the `traces`.
+    pub(crate) blocking: Vec<Blocking>,
 }
 
 impl EventDetail {
@@ -46,6 +49,8 @@ impl EventDetail {
         let mut streams = json!(self.traces);
         for (index, trace) in self.traces.iter().enumerate() {
             streams[index]["next_attempt_at"] = json!(self.next_attempts.get(&trace.stream));
+            streams[index]["waits_for"] = json!(self.blocking[index].waits_for);
+            streams[index]["waiting"] = json!(self.blocking[index].waiting);
         }
 
         json!({
@@ -166,7 +171,14 @@ impl Service {
             let Some(event) = admin.show(&id.to_string()).await? else { return Ok(None) };
             let traces = self.traces(&*admin, id).await?;
             let failures = admin.attempts(&id.to_string()).await?;
-            Ok(Some(EventDetail { event, traces, failures, due_at: None, next_attempts: DueTimes::new() }))
+            Ok(Some(EventDetail {
+                event,
+                traces,
+                failures,
+                due_at: None,
+                next_attempts: DueTimes::new(),
+                blocking: Vec::new(),
+            }))
         });
         let Partial { value, errors } = results.await;
         let mut detail = value.into_iter().find_map(|(_, detail)| detail).ok_or_else(|| self.not_found(id, errors))?;
@@ -185,6 +197,9 @@ impl Service {
 
         detail.due_at = self.due_time(id, &detail.traces).await;
         detail.next_attempts = Box::pin(self.next_attempts(id, &detail.traces)).await;
+        for trace in &detail.traces {
+            detail.blocking.push(Box::pin(self.blocking_of(id, &detail.event, trace)).await?);
+        }
         Ok(detail)
     }
 

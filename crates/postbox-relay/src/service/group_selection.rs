@@ -83,8 +83,8 @@ impl Service {
 
         if titled.len() > 1 {
             let names = Vec::from_iter(titled.iter().map(|group| group.stream.as_str())).join(", ");
-            let problem = "several streams or consumers have a group of dead events with this error";
-            return Err(Error::invalid(problem, format!("add --consumer or --stream with one of {names}")));
+            let problem = format!("several groups of dead events have this error, in {names}");
+            return Err(Error::invalid(problem, "add --consumer or --stream, or name the events by their ids"));
         }
         Ok(titled.pop())
     }

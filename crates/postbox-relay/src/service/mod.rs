@@ -5,6 +5,7 @@
 //! steps: `plan_..` applies the guards and returns a plan, and only that plan can be executed.
 
 mod backfill;
+mod blocking;
 mod check;
 mod commit_order;
 mod connections;
@@ -26,6 +27,7 @@ mod relocation;
 mod repeats;
 mod roster;
 mod roster_checks;
+mod schedules;
 mod schemas;
 mod search;
 mod seek;
@@ -42,6 +44,7 @@ mod tenants;
 mod tests;
 mod timers;
 
+pub(crate) use blocking::WAITING_MAX;
 pub(crate) use check::CheckReport;
 pub(crate) use consumers::{Consumer, lowercase_start};
 pub(crate) use copies::ResetRequest;
@@ -54,6 +57,7 @@ pub(crate) use operations::{OperationPlan, OperationRequest};
 pub(crate) use reconcile::{ReconcileProgress, ReconcileRequest, Reconciliation};
 pub(crate) use relocation::Move;
 pub(crate) use roster::with_stored_consumers;
+pub(crate) use schedules::StoredSchedule;
 pub(crate) use schemas::RegisterRequest;
 pub(crate) use search::{STATES, parse_header, parse_header_name, parse_moment, parse_rate};
 pub(crate) use seek::SeekRequest;

@@ -3,7 +3,6 @@
 //! A retry sends failed events again, a discard gives them up, and a replay resends published ones. An `Act` is such an
 //! operation as the database's `Admin` takes it.
 
-use super::dead_groups::fingerprint;
 use super::error::Error;
 use super::search::{self, FAILED_STATES};
 use super::sources::Service;
@@ -16,6 +15,7 @@ use postbox_sources::admin::{Admin, ErrorMatch, Filter, Progress};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
+use uuid::Uuid;
 
 /// The search for later events can scan much of the outbox, and must not hold up a retry during an incident.
 const OVERTAKEN_TIMEOUT: Duration = Duration::from_secs(3);
@@ -29,6 +29,8 @@ pub(crate) struct OperationRequest {
     pub(crate) filter: Filter,
     /// The id of a group of dead events, to which the selection is narrowed.
     pub(crate) group: Option<String>,
+    /// The group's events at the time of a preview. Those that have joined it since are left alone.
+    pub(crate) counted: Option<BTreeSet<Uuid>>,
     /// Replay only: the target stream, if it is not the one that published the events.
     pub(crate) to: Option<String>,
     /// Replay only: events per second.
@@ -49,8 +51,8 @@ pub(crate) struct OperationPlan<'a> {
     pub(crate) unaffected: Counts,
     /// The target of a replay, if its routes ignore some events. The preview warns that it counts those events too.
     pub(crate) ignoring_stream: Option<String>,
-    /// Stands for the ids of a group's events. `None` if the request names no group.
-    pub(crate) fingerprint: Option<String>,
+    /// The ids of a group's events. `None` if the request names no group.
+    pub(crate) group_events: Option<Vec<Uuid>>,
     admin: Arc<dyn Admin>,
     act: Act,
     filter: Filter,
@@ -86,8 +88,18 @@ impl Service {
         request: OperationRequest,
         progress: Progress<'_>,
     ) -> Result<OperationPlan<'_>, Error> {
-        let OperationRequest { verb, mut selection, mut filter, group, to, rate, from_archive, operator, reason } =
-            request;
+        let OperationRequest {
+            verb,
+            mut selection,
+            mut filter,
+            group,
+            counted,
+            to,
+            rate,
+            from_archive,
+            operator,
+            reason,
+        } = request;
 
         let named_events = selection.events.clone();
         Box::pin(self.narrow_to_group(group.as_deref(), &mut selection, &mut filter)).await?;
@@ -95,7 +107,10 @@ impl Service {
 
         // The log describes a group by its title, and not by its ids.
         let is_group = selection.events != named_events;
-        let fingerprint = is_group.then(|| fingerprint(&BTreeSet::from_iter(&selection.events)));
+        if let Some(counted) = counted {
+            keep_counted(&mut selection, &counted);
+        }
+        let group_events = is_group.then(|| selection.events.clone());
         let logged = Selection { events: named_events, ..selection.clone() };
         let words = describe(&logged, &filter) + if from_archive { " --archive" } else { "" };
 
@@ -104,21 +119,7 @@ impl Service {
             selection.states = [FAILED_STATES.as_slice(), &[DELAYED]].concat().into_iter().map(String::from).collect();
         }
 
-        let database = match selection.stream.as_ref().or(to.as_ref()) {
-            Some(stream) => self.database_of_stream(stream).await?,
-            None => self.single_database(verb, &selection, &filter).await?,
-        };
-        if !database.is_queue && selection.states.iter().any(|state| state == search::EARLY) {
-            return Err(Error::invalid("only a consumer's queue has early events", "add --consumer"));
-        }
-        if let Some(to) = &to
-            && self.settings.stream.contains_key(to)
-            && database.stream(to).is_none()
-        {
-            let problem = format!("stream {to} reads another database than these events are in; nothing was changed");
-            return Err(Error::invalid(problem, "set --to to a stream of the same outbox"));
-        }
-
+        let database = self.database_of_operation(verb, &selection, &filter, to.as_ref()).await?;
         let archive = database.section.archive.clone().filter(|_| from_archive);
         if from_archive && archive.is_none() {
             let hint = "set it to the folder that the relays of this outbox archive into";
@@ -131,7 +132,18 @@ impl Service {
         });
 
         // Only the relay's own discard of expired dead events sets `unchanged`.
-        let act = Act { verb, selection, words, to, rate, archive, unchanged: None, who: operator, why: reason };
+        let act = Act {
+            verb,
+            selection,
+            words,
+            to,
+            rate,
+            archive,
+            unchanged: None,
+            spares_dead: is_group,
+            who: operator,
+            why: reason,
+        };
         let admin = self.admin(database)?;
         // These are the selected states, or else the operation's default states.
         let states = act.states();
@@ -149,7 +161,7 @@ impl Service {
             affected,
             unaffected,
             ignoring_stream: ignoring_stream.map(|(name, _)| name.clone()),
-            fingerprint,
+            group_events,
             admin,
             act,
             filter,
@@ -165,7 +177,7 @@ impl Service {
             )];
         }
 
-        if plan.fingerprint.is_some() && plan.total() > 0 {
+        if plan.group_events.is_some() && plan.total() > 0 {
             return vec!["only this group of dead events is selected, even if its error matches other events".into()];
         }
 
@@ -180,6 +192,40 @@ impl Service {
 
         let since = selection.since.map_or(0, |since| since.micros(jiff::Timestamp::now().as_microsecond()));
         Box::pin(self.replay_notes(&streams, since)).await
+    }
+
+    /// Like [`OperationPlan::execute`] for the retry of one dead event of a consumer, which gets another payload.
+    pub(crate) async fn correct(&self, plan: &OperationPlan<'_>, payload: &[u8]) -> Result<Done, Error> {
+        let (Some(consumer), &[event]) = (&plan.act.selection.stream, &plan.act.selection.events[..]) else {
+            unreachable!("the command requires one consumer and one event");
+        };
+        Ok(Box::pin(self.queue(plan.database)?.correct(&plan.act, consumer, event, payload)).await?)
+    }
+
+    /// `to` is the target of a replay.
+    async fn database_of_operation(
+        &self,
+        verb: Verb,
+        selection: &Selection,
+        filter: &Filter,
+        to: Option<&String>,
+    ) -> Result<Database<'_>, Error> {
+        let database = match selection.stream.as_ref().or(to) {
+            Some(stream) => self.database_of_stream(stream).await?,
+            None => self.single_database(verb, selection, filter).await?,
+        };
+        if !database.is_queue && selection.states.iter().any(|state| state == search::EARLY) {
+            return Err(Error::invalid("only a consumer's queue has early events", "add --consumer"));
+        }
+        if let Some(to) = to
+            && self.settings.stream.contains_key(to)
+            && database.stream(to).is_none()
+        {
+            let problem = format!("stream {to} reads another database than these events are in; nothing was changed");
+            return Err(Error::invalid(problem, "set --to to a stream of the same outbox"));
+        }
+
+        Ok(database)
     }
 
     /// An operation changes exactly one outbox or queue, and is recorded there.
@@ -278,6 +324,15 @@ impl OperationPlan<'_> {
     pub(crate) fn into_task(self) -> impl Future<Output = Result<Done, Error>> + use<> {
         let OperationPlan { admin, act, filter, .. } = self;
         async move { Ok(admin.apply_where(&act, &filter, &mut |_| ()).await?) }
+    }
+}
+
+fn keep_counted(selection: &mut Selection, counted: &BTreeSet<Uuid>) {
+    selection.events.retain(|event| counted.contains(event));
+
+    // An empty list would select every event.
+    if selection.events.is_empty() {
+        selection.events.push(Uuid::nil());
     }
 }
 

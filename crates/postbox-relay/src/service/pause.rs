@@ -2,7 +2,7 @@
 
 use super::error::Error;
 use super::sources::Service;
-use postbox_sources::admin::PauseChange;
+use postbox_sources::admin::{Pause, PauseChange};
 
 impl Service {
     /// Returns the id of the record in the log of admin operations, or `None` if the stream was in that state already.
@@ -17,6 +17,20 @@ impl Service {
 
         let database = self.database_of_stream(&change.stream).await?;
         Ok(self.admin(database)?.set_paused(change).await?)
+    }
+
+    /// The pause that was in force already, if a request to pause has therefore got no `record`.
+    pub(crate) async fn earlier_pause(
+        &self,
+        change: &PauseChange,
+        record: Option<i64>,
+    ) -> Result<Option<Pause>, Error> {
+        if !change.pauses || record.is_some() {
+            return Ok(None);
+        }
+
+        let pauses = self.admin(self.database_of_stream(&change.stream).await?)?.pauses().await?;
+        Ok(pauses.into_iter().find(|pause| pause.stream == change.stream))
     }
 
     /// The named stream, or else the only configured one.

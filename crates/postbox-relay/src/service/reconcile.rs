@@ -164,6 +164,7 @@ impl Service {
                 selection: select(&result.stream, events, &[]),
                 filter: Filter::default(),
                 group: None,
+                counted: None,
                 to: None,
                 rate: None,
                 from_archive: false,

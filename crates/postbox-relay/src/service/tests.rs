@@ -23,6 +23,7 @@ fn request(verb: Verb, selection: Selection) -> OperationRequest {
         selection,
         filter: Filter::default(),
         group: None,
+        counted: None,
         to: None,
         rate: None,
         from_archive: false,

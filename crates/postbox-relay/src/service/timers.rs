@@ -9,17 +9,29 @@ use uuid::Uuid;
 
 /// The state of an event whose time has not come.
 pub(super) const DELAYED: &str = "delayed";
+/// A timer has this state until a relay reads it.
+const PENDING: &str = "pending";
 
 impl Service {
-    /// When the delayed events of a list are due.
+    /// When the timers of a list are due. Looking up every pending event would be costly, so only a paused stream's count.
     pub(crate) async fn due_times(&self, events: &[Listed]) -> DueTimes {
-        let delayed = events.iter().filter(|event| event.state == DELAYED);
-        self.due_times_of(&Vec::from_iter(delayed.filter_map(|event| event.event_id.parse().ok()))).await
+        let mut paused = Vec::new();
+        if events.iter().any(|event| event.state == PENDING && self.settings.stream.contains_key(&event.stream)) {
+            let pauses = self.query_each(self.settings.databases(), |admin| async move { Ok(admin.pauses().await?) });
+            paused.extend(pauses.await.value.into_iter().flat_map(|(_, pauses)| pauses).map(|pause| pause.stream));
+        }
+
+        let may_be_timer =
+            |event: &&Listed| event.state == DELAYED || event.state == PENDING && paused.contains(&event.stream);
+        let ids = events.iter().filter(may_be_timer).filter_map(|event| event.event_id.parse().ok());
+        self.due_times_of(&Vec::from_iter(ids)).await
     }
 
-    /// When the event with these traces is due, if a stream delays it.
+    /// When the event with these traces is due, if it is a timer that a stream has yet to send.
     pub(crate) async fn due_time(&self, event: Uuid, traces: &[Trace]) -> Option<String> {
-        traces.iter().find(|trace| trace.state == DELAYED)?;
+        let is_unread = |trace: &Trace| trace.state == PENDING && !self.settings.receive.contains_key(&trace.stream);
+
+        traces.iter().find(|trace| trace.state == DELAYED || is_unread(trace))?;
         self.due_times_of(&[event]).await.into_values().next()
     }
 
@@ -58,7 +70,7 @@ pub(crate) fn listed_json(events: &[Listed], due_times: &DueTimes) -> Value {
     events.iter().map(with_due_time).collect()
 }
 
-/// Another stream may have discarded the event, so only a delayed row has a time.
+/// Another stream may have discarded the event, so only a delayed or pending row has a time.
 pub(crate) fn due_time_in<'a>(due_times: &'a DueTimes, event: &Listed) -> Option<&'a String> {
-    due_times.get(&event.event_id).filter(|_| event.state == DELAYED)
+    due_times.get(&event.event_id).filter(|_| event.state == DELAYED || event.state == PENDING)
 }

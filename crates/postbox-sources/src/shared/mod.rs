@@ -22,6 +22,8 @@ pub(crate) mod orphans;
 pub(crate) mod presence;
 #[cfg(feature = "postgres")]
 pub(crate) mod probe;
+#[cfg(feature = "postgres")]
+pub(crate) mod schedules;
 pub(crate) mod size_limit;
 pub(crate) mod source;
 pub(crate) mod timers;

@@ -9,6 +9,7 @@ use super::state::schema;
 use crate::config::SourceConfig;
 use crate::shared::blockers::FailingUnit;
 use crate::shared::probe::{Probed, StreamSql};
+use crate::shared::schedules::has_due_sql;
 use postbox_db::internal::sql::{Connection, Purpose};
 use postbox_engine::SourceError;
 use std::sync::Arc;
@@ -70,6 +71,9 @@ fn stream_sql<'a>(
     let mut reasons = vec![format!("EXISTS (SELECT 1 FROM {unread_rows})")];
     if let Some(stored) = stored {
         reasons.extend(needs_review_sql(mapping, stored)?);
+    }
+    if mapping.table.is_own {
+        reasons.push(has_due_sql(dialect, &dialect.identifier(&mapping.table.location.schema)));
     }
 
     Ok(StreamSql {

@@ -61,6 +61,7 @@ pub(crate) fn operation(verb: Verb, selection: Selection) -> Act {
         rate: None,
         archive: None,
         unchanged: None,
+        spares_dead: false,
         who: "ann@db1".into(),
         why: Some("because".into()),
     }

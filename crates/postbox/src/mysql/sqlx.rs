@@ -4,7 +4,7 @@ use super::statements::{KEY, Parameter, aggregate};
 use super::{Outbox, owner};
 use crate::repeat::ConnectionId;
 use crate::transaction::migrate_hint;
-use crate::{DatabaseError, Event, EventId, PublishError};
+use crate::{DatabaseError, Event, EventId, PublishError, Schedule};
 use ::sqlx::mysql::{MySqlDatabaseError, MySqlQueryResult};
 use ::sqlx::{AssertSqlSafe, Connection, MySql, Transaction};
 use std::sync::LazyLock;
@@ -21,6 +21,7 @@ const TABLE_ACCESS_DENIED: u16 = 1142;
 const COLUMN_ACCESS_DENIED: u16 = 1143;
 const UNKNOWN_TABLE: u16 = 1146;
 const PACKET_TOO_LARGE: u16 = 1153;
+const UNKNOWN_ROUTINE: u16 = 1305;
 
 /// Publishes an event to the outbox in the default database, `postbox`, and returns the event id. The event is
 /// delivered if and only if the transaction commits.
@@ -142,6 +143,43 @@ impl Outbox {
         ::sqlx::Row::try_get(&row, 0).map_err(failed)
     }
 
+    /// Adds the schedule, or replaces the one with its name. Storing the same schedule again changes nothing.
+    ///
+    /// # Errors
+    /// Returns the database error if a statement fails. SQLSTATE PB012 means that the schedule is invalid.
+    pub async fn store_schedule(
+        &self,
+        tx: &mut Transaction<'_, MySql>,
+        schedule: &Schedule,
+    ) -> Result<(), DatabaseError> {
+        let called = self.call(tx, "store_schedule(?, ?, ?, ?, ?)", &schedule.arguments()).await;
+        called.map_err(|error| self.error("cannot store a schedule", error))
+    }
+
+    /// Removes the schedule with this name, if there is one.
+    ///
+    /// # Errors
+    /// Returns the database error if a statement fails.
+    pub async fn remove_schedule(&self, tx: &mut Transaction<'_, MySql>, name: &str) -> Result<(), DatabaseError> {
+        let called = self.call(tx, "remove_schedule(?)", &[name]).await;
+        called.map_err(|error| self.error("cannot remove a schedule", error))
+    }
+
+    async fn call(
+        &self,
+        tx: &mut Transaction<'_, MySql>,
+        procedure: &str,
+        texts: &[&str],
+    ) -> Result<(), ::sqlx::Error> {
+        self.check_owner(tx).await?;
+
+        let mut call = ::sqlx::query(AssertSqlSafe(format!("CALL {}.{procedure}", self.database)));
+        for text in texts {
+            call = call.bind(*text);
+        }
+        call.execute(&mut **tx).await.map(drop)
+    }
+
     async fn check_owner(&self, tx: &mut Transaction<'_, MySql>) -> Result<(), ::sqlx::Error> {
         if !self.must_check_owner.load(Ordering::Relaxed) {
             return Ok(());
@@ -164,7 +202,7 @@ impl Outbox {
         };
 
         let hint = match server.number() {
-            UNKNOWN_DATABASE | UNKNOWN_COLUMN | UNKNOWN_TABLE => migrate_hint("outbox"),
+            UNKNOWN_DATABASE | UNKNOWN_COLUMN | UNKNOWN_TABLE | UNKNOWN_ROUTINE => migrate_hint("outbox"),
             // To a user without privileges, the server also reports a missing table in this way.
             DATABASE_ACCESS_DENIED | TABLE_ACCESS_DENIED | COLUMN_ACCESS_DENIED => {
                 format!("; hint: {}", self.grant_hint())

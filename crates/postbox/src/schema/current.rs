@@ -16,7 +16,7 @@ pub const POSTGRES: &[Files] = &[
     (
         "outbox",
         files!("postgres/outbox": "tables", "progress", "sequence", "publish", "triggers", "commit_order", "views",
-            "comments"),
+            "schedules", "comments"),
     ),
     ("inbox", files!("postgres": "inbox")),
     ("requests", files!("postgres": "requests")),
@@ -31,7 +31,7 @@ pub const POSTGRES: &[Files] = &[
 ];
 
 pub const MYSQL: &[Files] = &[
-    ("outbox", files!("mysql/outbox": "tables", "sequence", "publish", "owner")),
+    ("outbox", files!("mysql/outbox": "tables", "sequence", "publish", "owner", "schedules")),
     ("inbox", files!("mysql": "inbox")),
     ("requests", files!("mysql": "requests")),
     (

@@ -104,11 +104,13 @@ impl FailureLog {
         let location = entry.location.as_deref();
         let error = one_line(&entry.message);
 
-        if entry.is_dead {
-            let text = format!("the handler failed: {error}; the event is dead; {}", self.hint);
+        let outcome = if entry.is_dead { format!("; the event is dead; {}", self.hint) } else { String::new() };
+        let text = format!("the handler failed: {error}{outcome}");
+
+        // An error tracker must learn of a bug at once. The events of a failed batch run again alone, and report it then.
+        if events == 1 || entry.is_dead {
             tracing::error!(%consumer, %first, events, event_type, aggregate, attempt, location, "{text}");
         } else {
-            let text = format!("the handler failed: {error}");
             tracing::warn!(%consumer, %first, events, event_type, aggregate, attempt, location, "{text}");
         }
     }

@@ -48,6 +48,8 @@ mod refusals;
 #[cfg(feature = "server-tests")]
 mod repeats;
 #[cfg(feature = "server-tests")]
+mod schedules;
+#[cfg(feature = "server-tests")]
 mod sequence;
 #[cfg(feature = "server-tests")]
 mod test_relay;

@@ -94,6 +94,24 @@ fn workers_wait_in_a_copy_until_the_rebase() {
     assert_eq!(original.apply("billing"), "queued");
 }
 
+#[test]
+fn a_copy_publishes_for_no_schedule() {
+    let original = production(Server::Postgres);
+    original.postbox("schedules add report --cron @yearly --type report.due");
+    original.sql("UPDATE postbox.schedule SET since = '2020-06-01'");
+
+    let copy = restore(&original, "");
+    let of_schedules = "SELECT count(*) FROM postbox.outbox WHERE aggregate_type = 'schedule'";
+    refused(&copy.folder, &["postbox reset-copy"]);
+    assert_eq!(copy.number(of_schedules), 0);
+
+    // Staging keeps the schedule, but owes no event for the original's past.
+    copy.folder.ok(&["reset-copy", &copy.database, "--yes"]);
+    copy.folder.leading_relay().stop();
+    assert_eq!(copy.number(of_schedules), 0);
+    assert_eq!(copy.number("SELECT count(next_at) FROM postbox.schedule"), 1);
+}
+
 /// A database in another cluster often has the same oid.
 #[test]
 fn workers_wait_for_a_cursor_of_another_cluster_or_a_later_time() {

@@ -46,3 +46,9 @@ fn streams_share_one_warning_about_their_sink() {
     assert!(report.contains("WARN  stream audit, stream main: sink webhook: `url` is not set"), "{report}");
     assert_eq!(report.matches("`url` is not set").count(), 1, "{report}");
 }
+
+#[test]
+fn a_check_without_a_database_asks_for_its_url() {
+    let folder = crate::support::harness::Folder::new().without_sink();
+    folder.run(&["check"]).failed_with(2, &["no database is configured", "set DATABASE_URL"]);
+}

@@ -14,6 +14,8 @@ mod ordinary_input;
 #[cfg(feature = "server-tests")]
 mod reconcile;
 #[cfg(feature = "server-tests")]
+mod schedules;
+#[cfg(feature = "server-tests")]
 mod search;
 #[cfg(feature = "server-tests")]
 mod timers;

@@ -3,12 +3,17 @@
 use super::{Client, encode};
 use crate::support::harness::Running;
 use crate::support::site::{Server, Site, on_both};
+use crate::table::failures::webhook_keys;
+use crate::webhook::serve;
 use serde_json::{Value, json};
 
 on_both! {
     a_star_in_an_error_is_text
     a_long_error_selects_its_group
     a_group_that_has_changed_is_refused
+    a_group_keeps_its_identity
+    a_growing_group_loses_only_the_counted_events
+    a_streams_group_is_retried_without_its_aggregates_other_events
 }
 
 /// A site whose consumer `billing` has one dead event for each error. Event `n` has the aggregate id `n`.
@@ -96,4 +101,49 @@ fn a_group_that_has_changed_is_refused(server: Server) {
 
     api.post(&discard, &json!({ "expected": 1, "fingerprint": preview["fingerprint"] }), 409);
     assert_eq!(discarded(&site), [""; 0]);
+}
+
+fn a_group_keeps_its_identity(server: Server) {
+    let (site, _dashboard, api) = with_dead_events(server, &["no order 17", "no order 18", "no order at all"]);
+    let group = group_query(&api, "no order *");
+    let count = || api.get(&format!("operations/retry?{group}"))["total"].take();
+    assert_eq!(count(), 2);
+
+    set_error(&site, 0, "no customer");
+    assert_eq!(count(), 1);
+
+    set_error(&site, 2, "no order 19");
+    assert_eq!(count(), 2);
+}
+
+fn a_growing_group_loses_only_the_counted_events(server: Server) {
+    let (site, _dashboard, api) = with_dead_events(server, &["no order 17", "no customer"]);
+    let discard = format!("operations/discard?{}", group_query(&api, "no order"));
+    let preview = api.get(&discard);
+
+    set_error(&site, 1, "no order 18");
+    api.post(&discard, &json!({ "expected": 1, "fingerprint": preview["fingerprint"] }), 200);
+    assert_eq!(discarded(&site), ["0"]);
+}
+
+fn a_streams_group_is_retried_without_its_aggregates_other_events(server: Server) {
+    let site = Site::outbox(server);
+    site.write_config(&format!("[stream.main]\ndead = 'skip'\n{}", webhook_keys(&serve(|_, _| (413, "")))));
+
+    let relay = site.folder.leading_relay();
+    let first = site.publish("first");
+    let second = site.publish("second");
+    site.wait_for_status("dead", 2);
+    relay.stop();
+
+    let held = if server.is_mysql() { "table_held" } else { "held" };
+    site.sql(&format!("UPDATE postbox.{held} SET error = 'a typo' WHERE event_id = '{second}'"));
+
+    let dashboard = site.folder.start(&["dashboard", "--listen", "127.0.0.1:0"]);
+    let api = Client::of(&dashboard);
+    let retry = format!("operations/retry?{}", group_query(&api, "a typo"));
+    assert_eq!(api.get(&retry)["total"], 1);
+    assert_eq!(api.post(&retry, &json!({ "expected": 1 }), 200)["changed"], 1);
+
+    assert_eq!(api.get("events?state=dead")["events"][0]["event_id"], *first);
 }

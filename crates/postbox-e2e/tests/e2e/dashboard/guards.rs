@@ -75,8 +75,8 @@ fn tokens_hosts_origins_and_sizes_are_checked() {
         assert!(!response.head.contains("access-control"));
     }
 
-    // A body may have 16 KiB. None of the refused requests may have paused the stream.
-    assert_eq!(client.send(PAUSE, &[full], &" ".repeat(17_000)).status, 413);
+    // A body may have 128 KiB. None of the refused requests may have paused the stream.
+    assert_eq!(client.send(PAUSE, &[full], &" ".repeat(132_000)).status, 413);
     assert!(outbox.folder.status()["paused"].is_null());
     assert_eq!(client.send(PAUSE, &[full], "{}").status, 200);
 }

@@ -5,6 +5,7 @@ pub(crate) mod browser;
 mod groups;
 mod guards;
 pub(crate) mod sources;
+mod streams;
 mod tenants;
 
 use crate::support::harness::{DEADLINE, Running};

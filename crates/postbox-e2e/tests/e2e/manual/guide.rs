@@ -62,7 +62,7 @@ fn the_guides_sql_runs() {
 fn the_guides_configurations_are_read() {
     for path in [
         "docs/sinks/streams.md",
-        "docs/concepts/failures.md",
+        "SEMANTICS.md",
         "docs/operate/monitoring.md",
         "docs/consume/receivers.md",
         "docs/sinks/registry.md",

@@ -231,3 +231,23 @@ pub(crate) fn tutorial_bills_each_order_once(edition: &Edition) {
     billing.wait_for_sql("SELECT max(order_id) FROM invoices", "4");
     assert_eq!(billing.sql("SELECT order_id FROM invoices ORDER BY 1"), [["1"], ["2"], ["3"], ["4"]]);
 }
+
+#[cfg(feature = "server-tests")]
+#[test]
+fn the_commands_for_development_empty_a_database() {
+    use crate::support::site::{Server, Site};
+
+    let site = Site::migrated(Server::Postgres).without_sink();
+    site.call("subscribe('mail')").unwrap();
+    site.publish("user.registered");
+    site.folder.ok(&["relay", "--once"]);
+    assert_eq!(site.number("SELECT count(*) FROM postbox.queue"), 1);
+
+    let commands = &crate::manual::guide::listings(postbox_testkit::page("docs/start/development.md"), "sh")[0];
+    let emptied = site.folder.shell(&format!("set -e\n{commands}"));
+    assert_eq!(emptied.code, Some(0), "{emptied:?}");
+
+    for table in ["outbox", "queue", "inbox"] {
+        assert_eq!(site.number(&format!("SELECT count(*) FROM postbox.{table}")), 0);
+    }
+}

@@ -1,7 +1,7 @@
 //! The manual's recipes for a timeout and a nightly job, with a relay and two replicas of the worker.
 //!
 //! The recipes are in examples/recipes. `unpaid.py` publishes a delayed event with each order, and cancels the order if it is
-//! still unpaid then. `nightly.py` gives each night one event id, so the consumer's inbox drops repetitions.
+//! still unpaid then. `nightly.py` stores a schedule at each start.
 
 use crate::manual::guide::listings;
 use crate::support::harness::{Running, until};
@@ -82,20 +82,14 @@ fn python_cancels_only_an_order_that_is_overdue_and_unpaid() {
 }
 
 #[test]
-fn python_runs_a_nightly_job_once_however_often_it_is_published() {
+fn python_runs_a_missed_nightly_job_once() {
     let recipe = Recipe::new("nightly");
-    let publish = |time: &str| recipe.commit(&format!("publish_last_night(tx, datetime.fromisoformat('{time}'))"));
-
-    // The job is due at 03:00 UTC. These are the same instant in two time zones.
-    publish("2030-05-01T03:00Z");
-    publish("2030-04-30T23:00-04:00");
     let _running = recipe.start();
+    recipe.wait_for_sql("SELECT count(next_at) FROM postbox.schedule", "1");
+
+    recipe.sql("UPDATE postbox.schedule SET since = now() - interval '9 days', next_at = now() - interval '8 days'");
     recipe.wait_for_inbox(1);
 
-    // 02:59 still belongs to the previous night, and so is the second repetition.
-    publish("2030-05-02T02:59Z");
-    publish("2030-05-02T03:00Z");
-    until("the repetitions are dropped", || recipe.values("SELECT duplicates >= 2 FROM postbox.queue_receiver") == "t");
-    recipe.wait_for_inbox(2);
-    assert_eq!(recipe.values("SELECT night FROM reports ORDER BY night"), "2030-05-01 2030-05-02");
+    let time_in_berlin = "SELECT (night::timestamptz AT TIME ZONE 'Europe/Berlin')::time FROM reports";
+    assert_eq!(recipe.values(time_in_berlin), "03:00:00");
 }

@@ -11,6 +11,8 @@ mod autocommit;
 #[cfg(feature = "server-tests")]
 mod brokers;
 #[cfg(feature = "server-tests")]
+mod corrections;
+#[cfg(feature = "server-tests")]
 mod damage;
 mod dispatch;
 mod erase;

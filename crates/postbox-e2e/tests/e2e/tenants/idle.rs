@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 
 on_both_servers! {
     a_delayed_event_wakes_its_tenant
+    a_schedule_wakes_its_tenant
     a_retry_wakes_its_tenant
     a_discard_releases_the_events_behind_it
     a_resumed_stream_continues
@@ -57,6 +58,20 @@ impl Platform {
             _ => self.sql_of("a", "UPDATE SCHEMA.held SET due_at = now()"),
         };
     }
+}
+
+fn a_schedule_wakes_its_tenant(platform: &Platform) {
+    platform.add(&["a"]);
+    let relay = platform.folder.relay(&[]);
+
+    let add = ["schedules", "add", "job", "--cron", "@yearly", "--type", "due", "--payload", "1", "--tenant", "a"];
+    platform.folder.ok(&add);
+    until("a turn has computed its time", || platform.sql_of("a", "SELECT count(next_at) FROM SCHEMA.schedule") == "1");
+    platform.wait_until_idle("a", "pending", 0);
+
+    platform.sql_of("a", "UPDATE SCHEMA.schedule SET next_at = '2020-01-01'");
+    assert_eq!(delivered(&relay, 1), "a:1");
+    relay.stop();
 }
 
 fn a_delayed_event_wakes_its_tenant(platform: &Platform) {

@@ -1,7 +1,7 @@
 //! `postbox events retry`, `discard` and `replay`: previews the operation, asks for confirmation, and reports the result.
 
-use super::replay;
 use super::selection::SelectionArgs;
+use super::{correction, replay};
 use crate::commands::confirm::Confirm;
 use crate::commands::output::{Format, print, print_json};
 use crate::failure::Failure;
@@ -10,6 +10,7 @@ use crate::{console, identity};
 use postbox_db::internal::admin::scan::NOT_REPLAYABLE;
 use postbox_sources::acts::{Counts, Done, PIECE, Verb};
 use serde_json::json;
+use std::path::PathBuf;
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ChangeArgs {
@@ -53,12 +54,20 @@ impl ReplayOptions {
     }
 }
 
-pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay: ReplayOptions) -> Result<(), Failure> {
-    let request = OperationRequest {
+/// `payload` is the file with which a retry corrects a dead event.
+pub(super) async fn run(
+    service: &Service,
+    verb: Verb,
+    args: ChangeArgs,
+    replay: ReplayOptions,
+    payload: Option<PathBuf>,
+) -> Result<(), Failure> {
+    let mut request = OperationRequest {
         verb,
         selection: args.selection.selection(service).await?,
         filter: args.selection.filter(),
         group: None,
+        counted: None,
         to: replay.to,
         rate: replay.rate,
         from_archive: replay.archive,
@@ -75,12 +84,20 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         replay::require_one_consumer(service, &request)?;
     }
 
+    let payload = match payload {
+        Some(file) => Some(Box::pin(correction::prepare(service, &mut request, &file)).await?),
+        None => None,
+    };
+
     let plan = service.plan_operation(request, &mut |n| report_progress("counted", n, None)).await?;
     let total = plan.total();
 
     let preview = preview(verb, &plan);
     for note in service.notes_on(&plan).await {
         console::notice(&note);
+    }
+    if payload.is_some() && total > 0 {
+        console::notice(correction::NOTE);
     }
 
     // A retried event is overtaken if a later event of its aggregate was delivered before it.
@@ -93,7 +110,10 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     let mut done = Done::default();
     if executes {
         args.confirm.ask(&preview)?;
-        done = plan.execute(&mut |n| report_progress("done", n, Some(total))).await?;
+        done = match &payload {
+            Some(payload) => service.correct(&plan, payload).await?,
+            None => plan.execute(&mut |n| report_progress("done", n, Some(total))).await?,
+        };
     }
     // The counted events may have changed state meanwhile. `done.record`, the id in `postbox events log`, is then 0.
     let is_plan_outdated = executes && done.events == 0;
@@ -115,8 +135,12 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
         print(&format!("{preview}\n"))?;
     }
 
-    // Finding nothing to change gives exit code 3 (`unwell`), also in a dry run.
-    let problem = match total {
+    conclude(&plan, is_plan_outdated)
+}
+
+/// Finding nothing to change gives exit code 3 (`unwell`), also in a dry run.
+fn conclude(plan: &OperationPlan<'_>, is_plan_outdated: bool) -> Result<(), Failure> {
+    let problem = match plan.total() {
         0 if plan.unaffected.is_empty() => "no matching event".into(),
         0 => format!("no matching event; the selection has {} in other states", by_state(&plan.unaffected)),
         _ if is_plan_outdated => "nothing was changed: the counted events are in other states by now".into(),
@@ -124,7 +148,7 @@ pub(super) async fn run(service: &Service, verb: Verb, args: ChangeArgs, replay:
     };
     Err(Failure::unwell(problem).remedy(
         "`postbox events list` shows each event's state, and --state selects other states; a new timer can be \
-                 changed only after a relay has read it, so start one if none runs",
+         changed only after a relay has read it, so start one if none runs",
     ))
 }
 

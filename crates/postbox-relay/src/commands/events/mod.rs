@@ -2,6 +2,7 @@
 //! `erase` deletes an aggregate, and `index` manages the search indexes.
 
 mod change;
+mod correction;
 mod erase;
 mod index;
 mod query;
@@ -13,6 +14,7 @@ use crate::failure::Failure;
 use crate::service::Service;
 use change::{ChangeArgs, ReplayOptions};
 use postbox_sources::acts::Verb;
+use std::path::PathBuf;
 
 #[derive(Clone, Debug, clap::Subcommand)]
 #[command(after_help = "\
@@ -51,8 +53,15 @@ Examples:
   postbox events retry                    # all dead and failing events
   postbox events retry 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b
   postbox events retry --type 'invoice.*' --yes --why 'created the topic'
-  postbox events retry --consumer billing --aggregate order/42 --state early")]
-    Retry(Scoped<ChangeArgs>),
+  postbox events retry --consumer billing --aggregate order/42 --state early
+  postbox events retry 019a2b3c-4d5e-7f60-8a9b-0c1d2e3f4a5b --consumer billing --payload corrected.json")]
+    Retry {
+        #[command(flatten)]
+        scoped: Scoped<ChangeArgs>,
+        /// With one event id and --consumer: apply that dead event with the payload in this file
+        #[arg(long, value_name = "FILE")]
+        payload: Option<PathBuf>,
+    },
     /// Discard events without sending them, and release the events that wait behind them
     #[command(after_help = "\
 The default states are dead and retry. An event that you name by its id may also be delayed, which cancels a timer.
@@ -127,14 +136,14 @@ pub(crate) async fn run(service: Service, command: Command) -> Result<(), Failur
         Command::Log(args) => query::log(&service, &args).await,
         Command::Index(args) => index::run(&service, &args).await,
         Command::Erase(scoped) => erase::run(&scoped.narrow(service)?, scoped.args).await,
-        Command::Retry(scoped) => {
-            change::run(&scoped.narrow(service)?, Verb::Retry, scoped.args, ReplayOptions::default()).await
+        Command::Retry { scoped, payload } => {
+            change::run(&scoped.narrow(service)?, Verb::Retry, scoped.args, ReplayOptions::default(), payload).await
         }
         Command::Discard(scoped) => {
-            change::run(&scoped.narrow(service)?, Verb::Discard, scoped.args, ReplayOptions::default()).await
+            change::run(&scoped.narrow(service)?, Verb::Discard, scoped.args, ReplayOptions::default(), None).await
         }
         Command::Replay { scoped, options } => {
-            change::run(&scoped.narrow(service)?, Verb::Replay, scoped.args, options).await
+            change::run(&scoped.narrow(service)?, Verb::Replay, scoped.args, options, None).await
         }
     }
 }

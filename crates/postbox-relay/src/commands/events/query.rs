@@ -6,7 +6,7 @@ use crate::commands::output::{
 };
 use crate::commands::trace;
 use crate::failure::Failure;
-use crate::service::{EventDetail, Partial, Service, due_time_in, listed_json};
+use crate::service::{EventDetail, Partial, Service, WAITING_MAX, due_time_in, listed_json};
 use crate::{console, escape};
 use postbox_sources::acts::{Payload, Shown};
 use postbox_sources::admin::Attempt;
@@ -117,7 +117,7 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
     }
 
     // A trace is the event's state in one stream or consumer. Handlers' stack traces are printed after that table.
-    let EventDetail { event, mut traces, failures, due_at, next_attempts } = detail;
+    let EventDetail { event, mut traces, failures, due_at, next_attempts, blocking } = detail;
     let stacks = trace::take_stacks(service, &mut traces);
 
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
@@ -132,9 +132,14 @@ pub(super) async fn show(service: &Service, args: &ShowArgs) -> Result<(), Failu
         ("headers", event.headers.clone()),
     ];
     fields.extend(due_at.map(|time| ("due", time)));
-    for trace in &traces {
-        let time = next_attempts.get(&trace.stream);
-        fields.extend(time.map(|time| ("next attempt", format!("{time} ({})", trace.stream))));
+    for (trace, blocking) in traces.iter().zip(blocking) {
+        let name = &trace.stream;
+        let at_least = if blocking.waiting == WAITING_MAX { "at least " } else { "" };
+        let waiting = super::change::events(blocking.waiting as u64);
+
+        fields.extend(next_attempts.get(name).map(|time| ("next attempt", format!("{time} ({name})"))));
+        fields.extend(blocking.waits_for.map(|first| ("waits for", format!("{first} ({name})"))));
+        fields.extend((blocking.waiting > 0).then(|| ("holds up", format!("{at_least}{waiting} ({name})"))));
     }
 
     let fields: String = fields.iter().map(|(name, value)| format!("{name:13} {}\n", escape::line(value))).collect();

@@ -5,6 +5,7 @@
 //! for `LIFETIME` unless it is renewed. A *subscriber* is a consumer that needs no table in the configuration file.
 
 use super::Args;
+use crate::commands::config::require_database;
 use crate::commands::relay::RETRY_INTERVAL;
 use crate::config::{MAIN_STREAM, ReceiveSettings, Settings};
 use crate::console;
@@ -28,13 +29,7 @@ pub(super) fn requested(settings: &Settings, args: &Args) -> Result<Settings, Fa
         return Ok(requested);
     }
 
-    if settings.tenants.is_none() && settings.stream.get(MAIN_STREAM).is_some_and(|main| main.sink_is_implicit) {
-        let database = settings.database_of(&settings.stream[MAIN_STREAM]);
-        if database.is_default() {
-            return Err(Failure::usage("no database is configured")
-                .remedy("set DATABASE_URL, as in postgres://USER:PASSWORD@HOST/DATABASE"));
-        }
-    }
+    require_database(settings)?;
     settings.require_sinks()?;
 
     match args.consumers.iter().find(|name| !settings.receive.contains_key(*name)) {

@@ -97,6 +97,7 @@ fn remarks(consumer: &Consumer<'_>) -> Vec<String> {
         (status.dead > 0).then(|| format!("events are dead; {}", list("dead"))),
         (consumer.status.failing() > 0).then(|| format!("events are failing, and will be retried; {}", list("retry"))),
         (status.early > 0).then(|| format!("events wait for a lower aggregate_seq; {}", list("early"))),
+        status.limiting_rate().map(|rate| format!("the pending events start at the consumer's rate of {rate}")),
         advice::never_arrived(&consumer.never_arrived, consumer.topics).map(|text| escape::line(&text)),
     ];
 

@@ -153,7 +153,8 @@ impl Store {
 
         let mut selected = Selected::default();
         for Candidate { row, matches, is_selected } in candidates {
-            let is_revived = revived.contains(&row.key) && matches!(row.state, HeldState::Dead | HeldState::Retry);
+            let may_follow = row.state == HeldState::Retry || row.state == HeldState::Dead && !act.spares_dead;
+            let is_revived = revived.contains(&row.key) && may_follow;
             if is_selected || is_revived {
                 selected.affected.push(row);
             } else if matches {

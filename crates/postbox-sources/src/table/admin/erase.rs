@@ -161,6 +161,7 @@ impl Session {
             rate: None,
             archive: None,
             unchanged: None,
+            spares_dead: false,
             who: erasure.who.clone(),
             why: erasure.why.clone(),
         };

@@ -138,18 +138,27 @@ impl Session {
         Ok(held.iter().map(HeldRow::trace).collect())
     }
 
-    /// The times for which these events are held.
+    /// The times for which these events are held. In postbox's own outbox, also those of timers that no relay has read.
     pub(super) async fn due_times(&self, events: &[Uuid]) -> Result<DueTimes, SourceError> {
         let dialect = self.mapping.dialect;
-        let select_times = format!(
+        let ids = dialect.literals(events.iter().map(Uuid::to_string));
+        let unread = self.mapping.table.is_own.then(|| {
+            format!(
+                "SELECT lower(event_id), timestampdiff(MICROSECOND, '1970-01-01', available_at)
+                 FROM {schema}.outbox
+                 WHERE event_id IN {ids} AND available_at IS NOT NULL",
+                schema = dialect.identifier(&self.mapping.table.location.schema),
+            )
+        });
+        let held = format!(
             "SELECT event_id, due_at
              FROM {held}
              WHERE event_id IN {ids} AND state = 'delayed'",
             held = self.mapping.table.side_table("held"),
-            ids = dialect.literals(events.iter().map(Uuid::to_string)),
         );
 
-        let rows = self.connection.query("read the due times", select_times).await?;
+        let rows =
+            self.connection.batch("read the due times", Vec::from_iter(unread.into_iter().chain([held]))).await?;
         rows.iter().map(|row| Ok((row.text(0), rfc3339(row.int(1)?)))).collect()
     }
 

@@ -32,6 +32,7 @@ use crate::admin::{
     Admin, Attempt, Filter, Finding, Migrated, Pause, PauseChange, Preview, Progress, Resend, Roles, RoutingSample,
     SlotStatus, StreamStatus, Trace,
 };
+use crate::shared::schedules;
 use async_trait::async_trait;
 use backend::Backend;
 use postbox_db::internal::admin::DueTimes;
@@ -39,6 +40,8 @@ use postbox_db::internal::admin::destinations::StoredDestinations;
 use postbox_db::internal::admin::erasure::{Erased, Erasure};
 use postbox_db::internal::admin::leases::{HeldLease, LeaseReport};
 use postbox_db::internal::admin::scan::{Scanned, Visit};
+use postbox_db::internal::admin::schedules::{ScheduleChange, ScheduleStatus};
+use postbox_db::internal::admin::unsupported;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Connection, Purpose};
 use postbox_engine::SourceError;
@@ -308,6 +311,26 @@ impl Admin for TableAdmin {
     }
 
     #[cfg_attr(not(feature = "mysql"), allow(unused_variables, reason = "only MySQL has an outbox of postbox's own"))]
+    async fn schedules(&self) -> Result<Vec<ScheduleStatus>, SourceError> {
+        if !self.table.is_own {
+            return Ok(Vec::new());
+        }
+
+        let session = self.open().await?;
+        let listed = schedules::list(&session.connection, &self.table.location.schema).await;
+        self.finish(listed, session)
+    }
+
+    async fn change_schedule(&self, change: ScheduleChange<'_>) -> Result<(), SourceError> {
+        if !self.table.is_own {
+            return Err(unsupported("a schedule", self.name()));
+        }
+
+        let session = self.open().await?;
+        let changed = schedules::change(&session.connection, &self.table.location.schema, change).await;
+        self.finish(changed, session)
+    }
+
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
         match &self.table.server {
             #[cfg(feature = "mysql")]

@@ -66,7 +66,7 @@ impl Session {
         // A retry does not repeat the subquery of `affected`: an earlier batch may already have retried the aggregate's
         // dead event.
         let still_affected = match act.verb {
-            Verb::Retry => format!("({selected} OR h.state IN ('dead', 'retry'))"),
+            Verb::Retry => format!("({selected} OR h.state IN {})", act.sibling_states()),
             _ => selected,
         };
 
@@ -134,9 +134,10 @@ impl Session {
         }
 
         let held = self.mapping.table.side_table("held");
+        let siblings = act.sibling_states();
         format!(
             "({selected}
-              OR h.state IN ('dead', 'retry') AND (h.stream, h.order_key) IN (
+              OR h.state IN {siblings} AND (h.stream, h.order_key) IN (
                 SELECT h.stream, h.order_key
                 FROM {held} h
                 WHERE h.state = 'dead' AND {selected}))"

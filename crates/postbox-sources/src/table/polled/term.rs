@@ -12,6 +12,7 @@ use super::reader::{Mark, Numbering, PAGE_BYTES_MAX, Reader, Shared};
 use super::settle;
 use super::unrecorded::Unrecorded;
 use crate::shared::lease::{Holder, Requests, Term};
+use crate::shared::schedules::Publisher;
 use crate::shared::size_limit;
 use crate::table::held_events::HeldEvents;
 use crate::table::leases::{TableLease, TableLeases};
@@ -35,7 +36,7 @@ pub(crate) struct PolledTerm {
     requests: Requests<Mark>,
     /// The id that this term gives to the suspect's row. `None` unless the lease names a suspect by its key.
     suspect_id: Option<i64>,
-    /// Dropping the term aborts the reader.
+    /// Dropping the term aborts the reader, and the publisher of the schedules.
     _reader: JoinSet<()>,
 }
 
@@ -67,6 +68,9 @@ impl Term for PolledTerm {
         // Reading is not cancel-safe, so it runs in a task of its own.
         let (requests, mut demand) = Requests::channel();
         let mut task = JoinSet::new();
+        if mapping.table.is_own {
+            task.spawn(Publisher::start(reading.clone(), &mapping.table.location.schema).await);
+        }
         task.spawn(async move {
             loop {
                 let events_max = demand.wait().await;

@@ -87,6 +87,7 @@ fn own_outbox_grants(table: &Table, roles: &Roles, relay: &str) -> Vec<String> {
 
     // The relay deletes the locks of expired events.
     let mut lines = vec![format!("GRANT {WRITE} ON {schema}.outbox_sequence TO {relay};")];
+    lines.push(format!("GRANT {WRITE} ON {schema}.schedule TO {relay};"));
 
     if roles.relay.is_some() {
         lines.push(format!("GRANT EXECUTE ON PROCEDURE {schema}.check_owner TO {relay};"));
@@ -95,9 +96,10 @@ fn own_outbox_grants(table: &Table, roles: &Roles, relay: &str) -> Vec<String> {
         let outbox = catalog::sql_name(table.dialect(), &table.options.name);
         lines.push(format!("GRANT INSERT, SELECT ({GENERATED_COLUMNS}) ON {outbox} TO {writer};"));
         lines.push(format!("GRANT SELECT, INSERT, UPDATE ON {schema}.outbox_sequence TO {writer};"));
+        lines.push(format!("GRANT {WRITE} ON {schema}.schedule TO {writer};"));
     }
 
-    for procedure in ["publish", "lock_aggregate", "check_owner"] {
+    for procedure in ["publish", "lock_aggregate", "check_owner", "store_schedule", "remove_schedule"] {
         lines.push(format!("GRANT EXECUTE ON PROCEDURE {schema}.{procedure} TO {writer};"));
     }
     lines

@@ -29,6 +29,7 @@ async fn apply(tables: &Tables, verb: Verb, states: &[&str]) -> u64 {
         rate: None,
         archive: None,
         unchanged: None,
+        spares_dead: false,
         who: "tester".into(),
         why: None,
     };

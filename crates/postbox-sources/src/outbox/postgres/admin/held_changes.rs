@@ -221,8 +221,9 @@ fn affected_sql(admin: &AdminSession, act: &Act, request: i64, values: &mut Para
 
     let other_selected = admin.conditions(&act.selection, "s", Rows::Held, values);
     let request = values.add(request);
+    let siblings = act.sibling_states();
     let same_key = format!(
-        "h.state IN ('dead', 'retry') AND (h.stream, h.shard, h.key) IN (
+        "h.state IN {siblings} AND (h.stream, h.shard, h.key) IN (
            SELECT s.stream, s.shard, s.key
            FROM {schema}.held s
            WHERE s.state IN ('retry', 'waiting', 'dead')

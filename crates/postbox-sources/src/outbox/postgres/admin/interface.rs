@@ -12,6 +12,7 @@ use crate::admin::{
     SearchIndex, StatusUpdates, StreamStatus, Trace,
 };
 use crate::outbox::postgres::state::archiving;
+use crate::shared::schedules;
 use async_trait::async_trait;
 use postbox::schema::POSTGRES;
 use postbox_db::internal::admin::DueTimes;
@@ -21,7 +22,9 @@ use postbox_db::internal::admin::find_part;
 use postbox_db::internal::admin::history::{Archive, ArchiveRequest};
 use postbox_db::internal::admin::leases::{HeldLease, LeaseReport};
 use postbox_db::internal::admin::scan::{Scanned, Visit};
+use postbox_db::internal::admin::schedules::{ScheduleChange, ScheduleStatus};
 use postbox_db::internal::postgres::{migrate, roles};
+use postbox_db::internal::sql::Connection;
 use postbox_db::internal::{refused, retention};
 use postbox_engine::SourceError;
 use postbox_postgres::internal::session::connect_admin;
@@ -183,6 +186,21 @@ impl Admin for PostgresAdmin {
 
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
         commands::publish(&self.pool, event).await
+    }
+
+    async fn schedules(&self) -> Result<Vec<ScheduleStatus>, SourceError> {
+        let session = self.pool.borrow().await?;
+        let connection = Connection::over(session.clone());
+        let listed = schedules::list(&connection, &self.pool.schema).await?;
+
+        connection.close().await;
+        self.pool.give_back(session);
+        Ok(listed)
+    }
+
+    async fn change_schedule(&self, change: ScheduleChange<'_>) -> Result<(), SourceError> {
+        let connection = Connection::over(self.pool.verified().await?.into());
+        schedules::change(&connection, &self.pool.schema, change).await
     }
 
     async fn latencies(&self, event_id: &str) -> Result<Vec<(String, Duration)>, SourceError> {

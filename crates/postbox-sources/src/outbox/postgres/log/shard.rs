@@ -65,7 +65,7 @@ struct ActiveTerm {
     /// The process's shared connection, on which held events are read.
     state_session: Arc<Session>,
     pages: tokio::sync::Mutex<Pages>,
-    /// The reader, the search for held rows whose events were deleted, and retention.
+    /// The reader, the search for held rows whose events were deleted, retention, and the schedules.
     tasks: Vec<JoinHandle<()>>,
 }
 

@@ -2,13 +2,15 @@
 //!
 //! Planning the probe's query on a new connection costs the server more than twice as much as the connection itself. So
 //! after a probe that has found nothing, the next ones only read the outbox's mark: its sequence, and its leases' counters.
-//! A new event moves the sequence, and an admin operation or another relay moves a counter.
+//! A new event moves the sequence, and an admin operation or another relay moves a counter. The mark also says whether a
+//! schedule is due.
 
 use super::cursor::EMPTY_SNAPSHOT;
 use super::identity::CURSOR_FACTS;
 use crate::config::SourceConfig;
 use crate::shared::blockers::FailingUnit;
 use crate::shared::probe::{Probed, StreamSql};
+use crate::shared::schedules::has_due_sql;
 use postbox::schema::quote;
 use postbox_db::internal::sql::{Connection, Dialect};
 use postbox_engine::SourceError;
@@ -72,7 +74,9 @@ impl OutboxProbe {
         let read_mark = format!(
             "{SETTINGS};
              SELECT last_value, is_called FROM {schema}.outbox_id_seq;
-             SELECT epoch, acts FROM {schema}.lease"
+             SELECT 'schedule', {has_due};
+             SELECT epoch, acts FROM {schema}.lease",
+            has_due = has_due_sql(Dialect::Postgres, schema),
         );
 
         let rows = connection.query(ACTION, read_mark).await?;
@@ -115,7 +119,7 @@ fn stream_sql(config: &SourceConfig) -> StreamSql<'_> {
         config,
         dialect: Dialect::Postgres,
         is_served,
-        has_unread: has_unread_sql(&schema, &stream),
+        has_unread: format!("{} OR {}", has_unread_sql(&schema, &stream), has_due_sql(Dialect::Postgres, &schema)),
         held: format!("{schema}.held"),
         is_own_held: format!("stream = {stream} AND shard = 0"),
         key: "key",

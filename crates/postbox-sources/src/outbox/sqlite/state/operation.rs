@@ -280,10 +280,11 @@ fn affected_sql(act: &Act, criteria: Criteria<'_>, request: i64, values: &mut Pa
     // A row matches if it is selected. A dead or failed row also matches if its key has a selected dead row `s`, or a
     // row that this command has already set to `waiting`.
     let request = values.add(request);
+    let siblings = act.sibling_states();
     let sibling_matches = conditions(criteria, Some("s"), values);
     format!(
         r#"({is_selected} AND {NOT_DISCARDED_REPLAY}
-          OR h.state IN ('dead', 'retry') AND (
+          OR h.state IN {siblings} AND (
             (h.stream, h.key) IN (
               SELECT s.stream, s.key
               FROM "postbox_held" s

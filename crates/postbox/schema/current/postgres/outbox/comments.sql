@@ -14,3 +14,5 @@ COMMENT ON TABLE {schema}.act IS
   'postbox: the log of operations on the outbox, such as retries and discards.';
 COMMENT ON TABLE {schema}.sequence IS
   'postbox: the last aggregate_seq of each aggregate. Its rows must stay.';
+COMMENT ON TABLE {schema}.schedule IS
+  'postbox: the schedules, whose events the relay publishes when they are due.';

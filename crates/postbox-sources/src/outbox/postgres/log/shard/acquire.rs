@@ -12,7 +12,9 @@ use crate::outbox::postgres::state::lease::{self, Acquisition};
 use crate::outbox::postgres::state::settle::{self, LeaseTerm, SettleSql};
 use crate::outbox::postgres::state::{cursor, orphans};
 use crate::shared::presence;
+use crate::shared::schedules::Publisher;
 use postbox_db::internal::postgres::migrate;
+use postbox_db::internal::sql::Connection;
 use postbox_engine::{Crashes, Log, SourceError};
 use postbox_postgres::internal::clock;
 use postbox_postgres::internal::error::{refused, unavailable, with_timeout};
@@ -153,17 +155,24 @@ impl PostgresLog {
         let state_session = connections.verified_session(Role::State, settler.backend_pid, options, epoch);
         let (wire, state_session) = tokio::try_join!(context.open(), state_session)?;
 
+        let mut schedules = None;
+        if options.shard == 0 {
+            schedules =
+                Some(Publisher::start(Arc::new(Connection::over(state_session.clone())), &options.schema).await);
+        }
+
         let wake = connections.subscribe();
         let sharing_key = SharingKey { state_session: state_session.clone(), generation, shards: options.shards };
         let meter = self.meter.clone();
         let (reader, pages) =
             Reader::new(context, wire, settler.clone(), wake, meter, (sharing_key, pending_join), mark).await?;
 
-        let tasks = vec![
+        let mut tasks = vec![
             tokio::spawn(reader.run()),
             tokio::spawn(orphans::run(state_session.clone(), options.clone(), layout)),
             self.spawn_retention(settler.backend_pid, epoch, generation),
         ];
+        tasks.extend(schedules.map(tokio::spawn));
 
         Ok(ActiveTerm {
             lease: LeaseTerm { epoch, identity, max_id: AtomicI64::new(max_id), settler, statements },
