@@ -95,7 +95,7 @@ impl TlsOptions {
         let versions = if self.is_tls13_only { &[&rustls::version::TLS13][..] } else { rustls::DEFAULT_VERSIONS };
         let builder = ClientConfig::builder_with_provider(provider.clone())
             .with_protocol_versions(versions)
-            .expect("ring supports TLS 1.2 and 1.3")
+            .expect("aws-lc supports TLS 1.2 and 1.3")
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier));
 

@@ -310,7 +310,9 @@ impl Command {
             Command::Publish(args) => block_on(publish::run(&existing(), &args)),
             Command::Status(args) => block_on(status::run(&existing(), &args)),
             Command::Check(args) => {
-                config::require_database(settings)?;
+                if config::lacks_default_file(settings) {
+                    config::require_database(settings)?;
+                }
                 block_on(check::run(&existing(), &args))
             }
             Command::Schedules(scoped) => block_on(schedules::run(&scoped.narrow(existing())?, scoped.args)),

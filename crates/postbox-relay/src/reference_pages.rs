@@ -37,7 +37,7 @@ fn help_sections(command: &mut clap::Command) -> String {
     // These have their own pages.
     let on_this_page = command
         .get_subcommands_mut()
-        .filter(|subcommand| !["consumers", "events", "schema"].contains(&subcommand.get_name()))
+        .filter(|subcommand| !["consumers", "events", "schedules", "schema"].contains(&subcommand.get_name()))
         .filter(|subcommand| !MAINTENANCE.contains(&subcommand.get_name()));
     section + &on_this_page.map(help_sections).collect::<String>()
 }
@@ -51,6 +51,7 @@ fn commands() {
     assert_current("commands.md", &help_sections(&mut cli));
     assert_current("consumer-commands.md", &help_sections(cli.find_subcommand_mut("consumers").unwrap()));
     assert_current("event-commands.md", &help_sections(cli.find_subcommand_mut("events").unwrap()));
+    assert_current("schedule-commands.md", &help_sections(cli.find_subcommand_mut("schedules").unwrap()));
     assert_current("schema-commands.md", &help_sections(cli.find_subcommand_mut("schema").unwrap()));
 
     let maintenance = MAINTENANCE.map(|name| help_sections(cli.find_subcommand_mut(name).unwrap()));

@@ -1,20 +1,20 @@
-//! Retries a consumer's dead event with another payload. Only that consumer's row changes. It keeps the original's digest, so a
-//! repeat of the original is still a duplicate.
+//! Retries a consumer's dead, failing or discarded event with another payload. Only that consumer's row changes. It keeps the
+//! original's digest, so a repeat of the original is still a duplicate.
 
-use crate::database::events::Rows;
 use crate::database::log::Operation;
 use crate::database::queue::{Queue, with_queue_hint};
 use postbox_db::internal::admin::Filter;
 use postbox_db::internal::admin::acts::{Act, Done};
 use postbox_db::internal::refused;
 use postbox_engine::SourceError;
-use uuid::Uuid;
 
 impl Queue {
-    /// `act` is the retry of this one event. Changes nothing if the event is no longer dead.
-    pub async fn correct(&self, act: &Act, consumer: &str, event: Uuid, payload: &[u8]) -> Result<Done, SourceError> {
+    /// `act` is the retry of this one event. Changes nothing if the event has left the selected states, or is running.
+    pub async fn correct(&self, act: &Act, consumer: &str, payload: &[u8]) -> Result<Done, SourceError> {
+        let states = self.dialect.literals(act.states());
+        let selected = format!("{} AND state IN {states}", self.selected(act, &Filter::default()).await?);
         if self.has_pieces() {
-            self.join_pieces(&self.selected(act, &Filter::default()).await?).await?;
+            self.join_pieces(&selected).await?;
         }
 
         let schema = &self.schema;
@@ -27,34 +27,40 @@ impl Queue {
         let run = async |sql: String| connection.query("correct the event", sql).await.map_err(with_queue_hint);
         run(format!("BEGIN; {lock}")).await?;
 
-        let Rows { table, condition, .. } = self.rows_with_ids(&[event]);
-        let find_event = format!(
-            "SELECT {lane} AS lane, id, {is_raw} AS is_raw
-             FROM {table}
-             WHERE {condition} AND concat(consumer) = {name} AND state IN ('dead', 'skipped')",
-            lane = self.uuid_text_sql("lane"),
-            is_raw = self.dialect.flag("is_raw"),
-        );
-        let Some(row) = run(find_event).await?.pop() else { return Ok(Done::default()) };
+        let find_event = format!("SELECT {} AS lane, id FROM {selected}", self.uuid_text_sql("lane"));
+        let rows = run(find_event).await?;
+        let row = match &rows[..] {
+            [] => return Ok(Done::default()),
+            [row] => row,
+            _ => return Err(refused("several events have this id; hint: discard the others first, by their --type")),
+        };
 
-        if row.flag("is_raw")? {
+        let lane = self.uuid_sql(row.text("lane").parse().expect("the column holds a UUID"));
+        let id = row.int("id")?;
+        let has_key = format!("consumer = {name} AND lane = {lane} AND id = {id}");
+
+        if !run(format!("SELECT 1 FROM {schema}.queue WHERE {has_key} AND is_raw")).await?.is_empty() {
             return Err(refused(
                 "this message could not be decoded, so it is no event yet; hint: fix the receiver's settings and retry it \
                  without --payload, or discard it and publish the event again",
             ));
         }
 
-        let lane = self.uuid_sql(row.text("lane").parse().expect("the column holds a UUID"));
-        let id = row.int("id")?;
         let replace_and_retry = format!(
-            "UPDATE {schema}.queue
+            "SELECT 1
+             FROM {schema}.queue_lane
+             WHERE consumer = {name} AND lane = {lane}
+             FOR UPDATE;
+
+             UPDATE {schema}.queue
              SET payload = {payload}
-             WHERE consumer = {name} AND lane = {lane} AND id = {id};
+             WHERE {has_key};
+
              {call} {schema}.queue_resolve({name}, {lane}, {id}, 'retry')",
             payload = self.dialect.bytes(payload),
             call = self.call_sql(),
         );
-        if run(replace_and_retry).await?[0].int(0)? == 0 {
+        if run(replace_and_retry).await?.last().map_or(Ok(0), |changed| changed.int(0))? == 0 {
             return Ok(Done::default());
         }
 

@@ -44,16 +44,17 @@ pub(crate) fn load(file: Option<&Path>, environment: &BTreeMap<String, String>) 
 /// Prints a note if a command is about to use the default database before that file exists. The usual cause is a shell
 /// without `DATABASE_URL`.
 pub(crate) fn note_missing_url(settings: &Settings) {
-    if settings.tenants.is_some() {
-        return;
-    }
-
-    let is_new = |database: &Database<'_>| database.location().sqlite_path().is_some_and(|path| !path.exists());
-    if settings.databases().iter().any(|database| database.is_default() && is_new(database)) {
+    if lacks_default_file(settings) {
         console::notice(&format!(
             "note: no database is configured, so postbox uses {DEFAULT_URL}; hint: set DATABASE_URL or source.url"
         ));
     }
+}
+
+/// Whether a source is the default SQLite file, and that file does not exist.
+pub(crate) fn lacks_default_file(settings: &Settings) -> bool {
+    let is_new = |database: &Database<'_>| database.location().sqlite_path().is_some_and(|path| !path.exists());
+    settings.tenants.is_none() && settings.databases().iter().any(|database| database.is_default() && is_new(database))
 }
 
 /// Refuses a configuration that names neither a database nor a sink, as in a shell without `DATABASE_URL`.

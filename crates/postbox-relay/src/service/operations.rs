@@ -194,12 +194,10 @@ impl Service {
         Box::pin(self.replay_notes(&streams, since)).await
     }
 
-    /// Like [`OperationPlan::execute`] for the retry of one dead event of a consumer, which gets another payload.
+    /// Like [`OperationPlan::execute`] for the retry of one event of a consumer, which gets another payload.
     pub(crate) async fn correct(&self, plan: &OperationPlan<'_>, payload: &[u8]) -> Result<Done, Error> {
-        let (Some(consumer), &[event]) = (&plan.act.selection.stream, &plan.act.selection.events[..]) else {
-            unreachable!("the command requires one consumer and one event");
-        };
-        Ok(Box::pin(self.queue(plan.database)?.correct(&plan.act, consumer, event, payload)).await?)
+        let consumer = plan.act.selection.stream.as_ref().expect("the command requires a consumer");
+        Ok(Box::pin(self.queue(plan.database)?.correct(&plan.act, consumer, payload)).await?)
     }
 
     /// `to` is the target of a replay.

@@ -82,11 +82,11 @@ impl Service {
         }
     }
 
-    /// A schedule that cannot be read or computed stops no delivery, so these are warnings.
+    /// A table that cannot be read is only a warning, because most outboxes have no schedule.
     pub(super) async fn check_schedules(&self) -> Vec<Finding> {
         let Partial { value, errors } = self.schedules().await;
-        let problems = value.iter().filter_map(StoredSchedule::problem).chain(errors.iter().map(Error::with_hint));
+        let broken = value.iter().filter_map(StoredSchedule::problem).map(Finding::failed);
 
-        problems.map(Finding::warning).collect()
+        broken.chain(errors.iter().map(|error| Finding::warning(error.with_hint()))).collect()
     }
 }

@@ -168,7 +168,8 @@ fn sqlite_tables_match_the_catalog() {
 #[test]
 fn mysql_routines_and_tables_match_the_migrations() {
     // A function's signature ends at `[NOT] DETERMINISTIC`, and a procedure's at `READS` or `MODIFIES`.
-    let sql = one_line(&migrations(MYSQL)).replace(" CHARACTER SET utf8mb4", "").replace(" READS ", " MODIFIES ");
+    let sql = one_line(&migrations(MYSQL)).replace(" CHARACTER SET utf8mb4", "").replace(" COLLATE utf8mb4_bin", "");
+    let sql = sql.replace(" READS ", " MODIFIES ");
     let functions = between(&sql, "CREATE FUNCTION {schema}.", " DETERMINISTIC");
     let procedures = between(&sql, "CREATE PROCEDURE {schema}.", " MODIFIES");
     let routines = functions.iter().chain(&procedures).map(|text| text.trim_end_matches(" NOT").to_owned());

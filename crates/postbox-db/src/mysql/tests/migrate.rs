@@ -65,8 +65,8 @@ async fn concurrent_migrations_create_a_database_with_an_odd_name_once() {
     assert_eq!(installed(&mut conn, database, OUTBOX).await.unwrap(), 0);
     let mut results = futures_util::future::join_all([(); 4].map(|()| versions(&root, database, OUTBOX))).await;
     results.sort_unstable();
-    assert_eq!(results, [(0, 3), (3, 3), (3, 3), (3, 3)]);
-    assert_eq!(installed(&mut conn, database, OUTBOX).await.unwrap(), 3);
+    assert_eq!(results, [(0, 4), (4, 4), (4, 4), (4, 4)]);
+    assert_eq!(installed(&mut conn, database, OUTBOX).await.unwrap(), 4);
     assert_eq!(installed(&mut conn, database, INBOX).await.unwrap(), 0);
     crate::mysql::publish(&root, database, &postbox::Event::new("order", "42", "order.placed")).await.unwrap();
 }
@@ -106,7 +106,7 @@ async fn a_migration_resumes_after_a_missing_privilege_is_granted() {
     assert_refused(migrate(&owner, &database, CUSTOM).await, "grant the missing privilege");
     sql(&format!("GRANT ALL ON {database}.* TO {user}"));
     assert_eq!(versions(&owner, &database, CUSTOM).await, (1, 2));
-    assert_eq!(versions(&owner, &database, OUTBOX).await, (0, 3));
+    assert_eq!(versions(&owner, &database, OUTBOX).await, (0, 4));
     assert_refused(migrate(&owner, "not_granted", OUTBOX).await, "grant the missing privilege");
 
     // With a binary log, creating a function needs SUPER.
@@ -150,15 +150,15 @@ async fn a_part_from_the_raw_file_is_recorded() {
     for step in OUTBOX.steps {
         sql(&step.mysql(&database));
     }
-    assert_eq!(versions(&root(), &database, OUTBOX).await, (3, 3));
+    assert_eq!(versions(&root(), &database, OUTBOX).await, (4, 4));
 }
 
 #[tokio::test]
 async fn another_builds_schema_is_verified() {
     let database = MariaDb::shared().create_database();
     versions(&root(), &database, OUTBOX).await;
-    sql(&format!("INSERT INTO {database}.migration VALUES ('outbox', 4, 'newer', 1, now())"));
-    assert_eq!(versions(&root(), &database, OUTBOX).await, (4, 4));
+    sql(&format!("INSERT INTO {database}.migration VALUES ('outbox', 5, 'newer', 1, now())"));
+    assert_eq!(versions(&root(), &database, OUTBOX).await, (5, 5));
     sql(&format!("UPDATE {database}.migration SET checksum = 'other'"));
     assert_refused(migrate(&root(), &database, OUTBOX).await, "checksum mismatch");
     sql(&format!("UPDATE {database}.migration SET compatible_from = version"));

@@ -69,12 +69,14 @@ fn downtime_gives_one_event_for_the_latest_time(server: Server) {
     assert_eq!(site.folder.json(&["schedules", "list", "--json"]), serde_json::json!([]));
 }
 
-/// Each stream's relay publishes, so two streams compete for every schedule.
+/// Each stream's relay publishes, so on PostgreSQL two streams compete for every schedule. MySQL's outbox has only one.
 fn killed_relays_publish_each_time_once(server: Server) {
     const SCHEDULES: i64 = 450;
 
     let site = Site::migrated(server).with_short_lease();
-    site.write_config("[stream.main]\nsink = 'stdout'\n[stream.audit]\nsink = 'stdout'");
+    if server.is_postgres() {
+        site.write_config("[stream.main]\nsink = 'stdout'\n[stream.audit]\nsink = 'stdout'");
+    }
 
     let rows = Vec::from_iter((0..SCHEDULES).map(|n| format!("('job-{n}', '@yearly', 'UTC', 'job.due', '{{}}')")));
     site.sql(&format!(
@@ -107,16 +109,19 @@ fn a_bad_schedule_says_why_and_stops_no_other(server: Server) {
     assert!(store(&site, "job", "0 0 3 * * *", "UTC").unwrap_err().contains("five fields"));
     assert!(store(&site, "my job", "0 3 * * *", "UTC").unwrap_err().contains("letters"));
 
+    assert!(store(&site, "job", "@nightly", "UTC").unwrap_err().contains("five fields"));
+    assert_eq!(store(&site, "b", "@yearly", "Europe/Berln").is_err(), server.is_postgres());
+
     // Only the relay can tell that these are wrong.
     store(&site, "a", "0 25 * * *", "UTC").unwrap();
-    store(&site, "b", "@yearly", "Europe/Berln").unwrap();
+    store(&site, "b", "@yearly", "ABC5").unwrap();
     store(&site, "c", "@yearly", "UTC").unwrap();
     as_if_stored_in_2020(&site);
 
     let relay = site.folder.leading_relay();
     assert_eq!(first_message(&relay)["headers"]["schedule"], "c");
-    relay.stderr.wait_for("Europe/Berln");
-    site.folder.check(0, &["schedule a publishes nothing", "schedule b publishes nothing"]);
+    relay.stderr.wait_for("ABC5");
+    site.folder.check(3, &["schedule a publishes nothing", "schedule b publishes nothing"]);
 
     store(&site, "b", "@yearly", "Europe/Berlin").unwrap();
     site.wait_for_sql("SELECT count(*) FROM postbox.schedule WHERE next_at IS NOT NULL AND error IS NULL", "2");

@@ -7,6 +7,7 @@ use serde_json::json;
 
 on_both! {
     a_corrected_event_is_applied_in_its_place
+    a_failing_event_is_corrected_before_it_dies
     a_dead_event_and_those_behind_it_name_each_other
     status_names_the_rate_behind_a_backlog
 }
@@ -53,6 +54,19 @@ fn a_corrected_event_is_applied_in_its_place(server: Server) {
 
     let log = site.folder.ok(&["events", "log"]).stdout;
     assert!(log.contains("--payload") && !log.contains("Neil"), "{log}");
+}
+
+fn a_failing_event_is_corrected_before_it_dies(server: Server) {
+    let site = QueueSite::direct(server, "lease = '1h'");
+    let _relay = site.folder.leading_relay();
+    site.deliver("a1 a2");
+    site.end_next("worker", "failed");
+
+    std::fs::write(site.folder.file("new.json"), "777").unwrap();
+    site.events("retry", &[&id_of(&site, "a1"), "--payload", "new.json"]);
+
+    assert_eq!(site.value("SELECT event_type FROM postbox.queue WHERE payload = '777'"), "a1");
+    assert_eq!(site.apply(2), "a1 a2");
 }
 
 fn a_dead_event_and_those_behind_it_name_each_other(server: Server) {

@@ -54,7 +54,7 @@ impl ReplayOptions {
     }
 }
 
-/// `payload` is the file with which a retry corrects a dead event.
+/// `payload` is the file with which a retry corrects an event.
 pub(super) async fn run(
     service: &Service,
     verb: Verb,
@@ -62,7 +62,7 @@ pub(super) async fn run(
     replay: ReplayOptions,
     payload: Option<PathBuf>,
 ) -> Result<(), Failure> {
-    let mut request = OperationRequest {
+    let request = OperationRequest {
         verb,
         selection: args.selection.selection(service).await?,
         filter: args.selection.filter(),
@@ -85,7 +85,7 @@ pub(super) async fn run(
     }
 
     let payload = match payload {
-        Some(file) => Some(Box::pin(correction::prepare(service, &mut request, &file)).await?),
+        Some(file) => Some(Box::pin(correction::prepare(service, &request, &file)).await?),
         None => None,
     };
 

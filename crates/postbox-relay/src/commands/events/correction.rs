@@ -1,4 +1,4 @@
-//! The option `--payload` of `postbox events retry`, which corrects one dead event for one consumer.
+//! The option `--payload` of `postbox events retry`, which corrects one event for one consumer.
 
 use crate::failure::Failure;
 use crate::service::{OperationRequest, Service};
@@ -10,23 +10,14 @@ const PAYLOAD_BYTES_MAX: u64 = 16 << 20;
 pub(super) const NOTE: &str = "only this consumer gets the new payload; the outbox and other consumers keep the original, so a \
     rebuild or a replay delivers the original";
 
-/// Limits the request to the dead event, and returns the new payload.
-pub(super) async fn prepare(
-    service: &Service,
-    request: &mut OperationRequest,
-    file: &Path,
-) -> Result<Vec<u8>, Failure> {
-    let selection = &mut request.selection;
+/// Checks that the request names one event of one consumer, and returns the new payload.
+pub(super) async fn prepare(service: &Service, request: &OperationRequest, file: &Path) -> Result<Vec<u8>, Failure> {
+    let selection = &request.selection;
     let is_consumer = selection.stream.as_ref().is_some_and(|name| service.settings.receive.contains_key(name));
     let (true, &[event]) = (is_consumer, &selection.events[..]) else {
         return Err(Failure::usage("--payload corrects one event for one consumer; nothing was changed")
             .remedy("give one event id, and --consumer with a name from `postbox consumers`"));
     };
-
-    if selection.states.iter().any(|state| state != "dead") {
-        return Err(Failure::usage("--payload corrects only a dead event; nothing was changed").remedy("omit --state"));
-    }
-    selection.states = vec!["dead".into()];
 
     let is_json = service.show(event).await?.event.content_type.to_lowercase().contains("json");
     read(file, is_json)

@@ -58,7 +58,7 @@ Examples:
     Retry {
         #[command(flatten)]
         scoped: Scoped<ChangeArgs>,
-        /// With one event id and --consumer: apply that dead event with the payload in this file
+        /// With one event id and --consumer: apply that event with the payload in this file
         #[arg(long, value_name = "FILE")]
         payload: Option<PathBuf>,
     },

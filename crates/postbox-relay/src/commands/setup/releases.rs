@@ -78,7 +78,7 @@ const RELEASES: [Release; 6] = [
     Release {
         name: "0.8",
         postgres: Versions { outbox: 10, inbox: 3, queue: 11 },
-        mysql: Versions { outbox: 3, inbox: 4, queue: 9 },
+        mysql: Versions { outbox: 4, inbox: 4, queue: 9 },
         sqlite_outbox: 4,
     },
 ];

@@ -109,7 +109,10 @@ impl Publisher {
             }
             Err(error) => {
                 tracing::error!(schedule = name, "the schedule publishes nothing, because {error}");
-                self.change_sql(row, &format!("next_at = NULL, error = {}", dialect.literal(&error)), None)
+
+                // A stored time is from an earlier expression, and is still owed.
+                let event = stored.map(|due| event_sql(dialect, &name, since, due));
+                self.change_sql(row, &format!("next_at = NULL, error = {}", dialect.literal(&error)), event)
             }
         };
 

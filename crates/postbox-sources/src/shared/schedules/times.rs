@@ -2,7 +2,7 @@
 
 use croner::Cron;
 use croner::parser::{CronParser, FixedTimeRule, Seconds, Year};
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 use jiff::{Timestamp, ZonedDateTime};
 
 const CRON_HINT: &str = "hint: give the minute, hour, day, month and weekday, as in \"0 3 * * *\"";
@@ -24,11 +24,13 @@ impl Times {
     pub(super) fn parse(cron: &str, zone: &str) -> Result<Times, String> {
         // With this rule, a change of summer time neither skips nor doubles a job at a list of hours either.
         let parser = CronParser::builder().fixed_time_rule(FixedTimeRule::NoWildcard);
-        let parser = parser.seconds(Seconds::Disallowed).year(Year::Disallowed).build();
+        let parser = parser.seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true).build();
         let parsed = parser.parse(cron);
         let cron = parsed.map_err(|error| format!("the cron expression {cron:?} is invalid: {error}; {CRON_HINT}"))?;
 
-        let found = TimeZone::get(zone).ok().filter(|found| !found.is_unknown());
+        // The system's list of zones may be older or shorter than the bundled one.
+        let found = TimeZone::get(zone).or_else(|_| TimeZoneDatabase::bundled().get(zone));
+        let found = found.ok().filter(|found| !found.is_unknown());
         let unknown = || format!("the time zone {zone:?} is unknown; hint: use a name such as Europe/Berlin, or UTC");
         Ok(Times { cron, zone: found.ok_or_else(unknown)? })
     }

@@ -29,7 +29,8 @@ BEGIN
   IF (char_length(new_name) BETWEEN 1 AND 200 AND new_name NOT REGEXP '[^-A-Za-z0-9_.:]') IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
       MESSAGE_TEXT = 'the name of a schedule must have 1 to 200 letters, digits or the characters - _ . :';
-  ELSEIF (char_length(new_cron) <= 1000 AND new_cron REGEXP '^ *(@[a-z]+|[^ ]+( +[^ ]+){4}) *$') IS NOT TRUE THEN
+  ELSEIF (char_length(new_cron) <= 1000
+      AND new_cron REGEXP '^ *(@(hourly|daily|weekly|monthly|yearly)|[^ ]+( +[^ ]+){4}) *$') IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
       MESSAGE_TEXT = 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday';
   ELSEIF (char_length(new_type) BETWEEN 1 AND 1000 AND char_length(new_zone) BETWEEN 1 AND 100

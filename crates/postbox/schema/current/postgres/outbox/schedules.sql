@@ -23,7 +23,7 @@ BEGIN
   IF (name ~ '^[-A-Za-z0-9_.:]{1,200}$') IS NOT TRUE THEN
     RAISE EXCEPTION 'the name of a schedule must have 1 to 200 letters, digits or the characters - _ . :'
       USING ERRCODE = 'PB012';
-  ELSIF (cron ~ '^ *(@[a-z]+|[^ ]+( +[^ ]+){4}) *$' AND length(cron) <= 1000) IS NOT TRUE THEN
+  ELSIF (cron ~ '^ *(@(hourly|daily|weekly|monthly|yearly)|[^ ]+( +[^ ]+){4}) *$' AND length(cron) <= 1000) IS NOT TRUE THEN
     RAISE EXCEPTION 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday'
       USING ERRCODE = 'PB012';
   ELSIF (length(event_type) BETWEEN 1 AND 1000 AND length(zone) BETWEEN 1 AND 100 AND payload IS NOT NULL) IS NOT TRUE THEN
@@ -33,6 +33,9 @@ BEGIN
     RAISE EXCEPTION 'the payload has % bytes, at most % are taken', octet_length(payload::text), {schema}.payload_max()
       USING ERRCODE = 'PB001';
   END IF;
+
+  -- This fails for an unknown zone.
+  PERFORM now() AT TIME ZONE zone;
 
   -- Every replica may store the same schedule at its start, and none of them must wait for another.
   PERFORM FROM {schema}.schedule s

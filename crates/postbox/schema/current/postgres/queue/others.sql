@@ -45,11 +45,10 @@ BEGIN
       AND a.datname = current_database() AND a.usesysid IS NOT NULL);
 
   until := CASE WHEN own.skips_key = own.key THEN own.skips_until ELSE '-infinity' END;
+  horizon := least(coalesce(own.skips_until, until), now());
 
-  IF open && own.open_then THEN
-    horizon := until;
-  ELSE
-    horizon := CASE WHEN open = '{}' THEN now() ELSE greatest(own.looked_at, until) END;
+  IF (open && own.open_then) IS NOT TRUE THEN
+    horizon := CASE WHEN open = '{}' THEN now() ELSE least(greatest(own.looked_at, horizon), now()) END;
     own.looked_at := now();
     own.open_then := open;
   END IF;

@@ -192,7 +192,7 @@ DROP FUNCTION IF EXISTS {schema}.queue_resting;
 -- install: queue_lease_heads 9ff0e470d25bd0f8
 -- install: queue_prepare_worker df182ede542b3152
 -- install: queue_lease_due 3279de611b87208a
--- install: queue_skip_others d901ee6a02dcb749
+-- install: queue_skip_others f7821416c13d12c6
 -- install: queue_heartbeat 0cbcbbe514ded6e9
 -- install: queue_serve 15cd16aea5f548d9
 -- install: is_drained 26ef18012faa940b
