@@ -43,7 +43,10 @@ function newPage() {
   leaving.abort();
   leaving = new AbortController();
   hasInput = false;
-  const root = h("div", { className: "stack", oninput: (event) => (hasInput ||= event.target instanceof HTMLInputElement) });
+  const root = h("div", {
+    className: "stack",
+    oninput: (event) => (hasInput ||= event.target instanceof HTMLInputElement),
+  });
   main.replaceChildren(root);
   document.querySelector("dialog")?.close();
   return root;

@@ -160,7 +160,10 @@ function schedulesCard(schedules) {
     h("span", "cut", event_type),
     source ?? "–",
   ];
-  return card("Schedules", compactTable(["Schedule", "Next", "Cron", "Zone", "Event type", "Source?"], schedules.map(row)));
+  return card(
+    "Schedules",
+    compactTable(["Schedule", "Next", "Cron", "Zone", "Event type", "Source?"], schedules.map(row)),
+  );
 }
 
 /** @param {Session} session */

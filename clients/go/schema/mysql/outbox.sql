@@ -239,7 +239,8 @@ BEGIN
   IF (char_length(new_name) BETWEEN 1 AND 200 AND new_name NOT REGEXP '[^-A-Za-z0-9_.:]') IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
       MESSAGE_TEXT = 'the name of a schedule must have 1 to 200 letters, digits or the characters - _ . :';
-  ELSEIF (char_length(new_cron) <= 1000 AND new_cron REGEXP '^ *(@[a-z]+|[^ ]+( +[^ ]+){4}) *$') IS NOT TRUE THEN
+  ELSEIF (char_length(new_cron) <= 1000
+      AND new_cron REGEXP '^ *(@(hourly|daily|weekly|monthly|yearly)|[^ ]+( +[^ ]+){4}) *$') IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
       MESSAGE_TEXT = 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday';
   ELSEIF (char_length(new_type) BETWEEN 1 AND 1000 AND char_length(new_zone) BETWEEN 1 AND 100
@@ -275,7 +276,7 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('outbox', 4, '67be56c8f7d7ba5a', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('outbox', 4, 'd45e59e2a6fa701c', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- The relay's state on MySQL and MariaDB. `postbox` is the quoted database name.
 -- Times are microseconds since 1970-01-01 UTC, by the database's clock.

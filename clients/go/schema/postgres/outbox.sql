@@ -1508,7 +1508,7 @@ BEGIN
   IF (name ~ '^[-A-Za-z0-9_.:]{1,200}$') IS NOT TRUE THEN
     RAISE EXCEPTION 'the name of a schedule must have 1 to 200 letters, digits or the characters - _ . :'
       USING ERRCODE = 'PB012';
-  ELSIF (cron ~ '^ *(@[a-z]+|[^ ]+( +[^ ]+){4}) *$' AND length(cron) <= 1000) IS NOT TRUE THEN
+  ELSIF (cron ~ '^ *(@(hourly|daily|weekly|monthly|yearly)|[^ ]+( +[^ ]+){4}) *$' AND length(cron) <= 1000) IS NOT TRUE THEN
     RAISE EXCEPTION 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday'
       USING ERRCODE = 'PB012';
   ELSIF (length(event_type) BETWEEN 1 AND 1000 AND length(zone) BETWEEN 1 AND 100 AND payload IS NOT NULL) IS NOT TRUE THEN
@@ -1518,6 +1518,9 @@ BEGIN
     RAISE EXCEPTION 'the payload has % bytes, at most % are taken', octet_length(payload::text), "postbox".payload_max()
       USING ERRCODE = 'PB001';
   END IF;
+
+  -- This fails for an unknown zone.
+  PERFORM now() AT TIME ZONE zone;
 
   -- Every replica may store the same schedule at its start, and none of them must wait for another.
   PERFORM FROM "postbox".schedule s
@@ -1549,7 +1552,8 @@ $body$;
 COMMENT ON TABLE "postbox".schedule IS
   'postbox: the schedules, whose events the relay publishes when they are due.';
 
--- Whoever may publish may store schedules. A relay, which writes the cursor, may publish their events.
+-- Whoever may publish may store schedules, except the roles of an HTTP API. A relay, which writes the cursor, may publish
+-- their events.
 DO $body$
 DECLARE
   outbox  regclass := pg_typeof(NULL::"postbox".outbox)::text;
@@ -1558,7 +1562,7 @@ DECLARE
   granted record;
 BEGIN
   FOR granted IN
-    SELECT DISTINCT own.relation, CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END AS role
+    SELECT DISTINCT own.relation, a.grantee::regrole AS role
     FROM (
       SELECT c.oid, coalesce(c.relacl, acldefault('r', c.relowner))
       FROM pg_catalog.pg_class c
@@ -1568,12 +1572,13 @@ BEGIN
       FROM pg_catalog.pg_attribute t
       WHERE t.attrelid = outbox AND t.attname = 'event_type') own (relation, acl)
     CROSS JOIN aclexplode(own.acl) a
-    WHERE a.privilege_type = 'INSERT'
+    WHERE a.privilege_type = 'INSERT' AND a.grantee <> 0
+      AND a.grantee::regrole::text NOT IN ('anon', 'anonymous', 'authenticated', 'web_anon')
   LOOP
     IF granted.relation = outbox THEN
       EXECUTE format('GRANT SELECT, INSERT, UPDATE, DELETE ON %1$s.schedule TO %2$s;
         GRANT EXECUTE ON FUNCTION %1$s.store_schedule, %1$s.remove_schedule TO %2$s', home, granted.role);
-    ELSIF granted.role = 'PUBLIC' OR NOT has_table_privilege(granted.role::regrole, outbox, 'INSERT') THEN
+    ELSIF NOT has_table_privilege(granted.role, outbox, 'INSERT') THEN
       EXECUTE format('GRANT SELECT, UPDATE (next_at, error) ON %1$s.schedule TO %2$s;
         GRANT INSERT (event_id, aggregate_type, aggregate_id, event_type, payload, headers) ON %1$s.outbox TO %2$s',
         home, granted.role);
@@ -1582,7 +1587,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '88523926d8bb0164', 9);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('outbox', 10, '934105d2ffd435a8', 9);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

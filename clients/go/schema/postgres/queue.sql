@@ -4632,11 +4632,10 @@ BEGIN
       AND a.datname = current_database() AND a.usesysid IS NOT NULL);
 
   until := CASE WHEN own.skips_key = own.key THEN own.skips_until ELSE '-infinity' END;
+  horizon := least(coalesce(own.skips_until, until), now());
 
-  IF open && own.open_then THEN
-    horizon := until;
-  ELSE
-    horizon := CASE WHEN open = '{}' THEN now() ELSE greatest(own.looked_at, until) END;
+  IF (open && own.open_then) IS NOT TRUE THEN
+    horizon := CASE WHEN open = '{}' THEN now() ELSE least(greatest(own.looked_at, horizon), now()) END;
     own.looked_at := now();
     own.open_then := open;
   END IF;
@@ -6258,7 +6257,7 @@ BEGIN
 END $body$;
 $step$;
 END IF;
-INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, 'e54d4429cee5f061', 10);
+INSERT INTO "postbox".migration (part, version, checksum, compatible_from) VALUES ('queue', 11, 'b72bca2d8da4645e', 10);
 END IF;
 END $postbox$;
 -- On hosts such as Supabase, default privileges grant each new object to the roles of an HTTP API. This block revokes them on

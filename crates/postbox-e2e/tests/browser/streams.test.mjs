@@ -1,4 +1,4 @@
-// Uses a stream's pages in Chromium. tests/e2e/dashboard/streams.rs prepares a blocked aggregate, a timer and a schedule.
+// Uses a stream's pages in Chromium. tests/e2e/dashboard/streams.rs prepares dead events, a timer and a schedule.
 
 import { button, scenario, see } from "./scenario.mjs";
 
@@ -27,20 +27,24 @@ scenario("a search for an id alone says how to name an aggregate", { path: "#/ev
   await see(page, "order/5");
 });
 
-scenario("a search and a dialog recover from an outage, and discard a timer", { path: "#/operations" }, async (page) => {
-  await page.getByRole("heading", { name: "Operations" }).waitFor();
-  await failOnce(page, "events");
-  await page.evaluate(() => location.assign("#/events?type=reminder"));
-  await see(page, /^1 match$/);
+scenario(
+  "a search and a dialog recover from an outage, and discard a timer",
+  { path: "#/operations" },
+  async (page) => {
+    await page.getByRole("heading", { name: "Operations" }).waitFor();
+    await failOnce(page, "events");
+    await page.evaluate(() => location.assign("#/events?type=reminder"));
+    await see(page, /^1 match$/);
 
-  // First the count fails, and then the operation.
-  await failOnce(page, "operations/discard");
-  await button(page, "Discard all matching").click();
-  await button(page, "Discard 1 event").waitFor();
+    // First the count fails, and then the operation.
+    await failOnce(page, "operations/discard");
+    await button(page, "Discard all matching").click();
+    await button(page, "Discard 1 event").waitFor();
 
-  await failOnce(page, "operations/discard");
-  await button(page, "Discard 1 event").click();
-  await see(page.getByRole("dialog"), "The database is down");
-  await button(page, "Discard 1 event").click();
-  await see(page, "Discarded 1 event");
-});
+    await failOnce(page, "operations/discard");
+    await button(page, "Discard 1 event").click();
+    await see(page.getByRole("dialog"), "The database is down");
+    await button(page, "Discard 1 event").click();
+    await see(page, "Discarded 1 event");
+  },
+);

@@ -241,7 +241,7 @@ fn environment_variables_that_cannot_be_read_are_named() {
 
     let value = std::ffi::OsStr::from_bytes(b"sqlite:\xff.db");
     for wrong in ["postbox=[".as_ref(), "postbox[a]=debug".as_ref(), "info,postbox=loud".as_ref(), value] {
-        let folder = Folder::new().env("RUST_LOG", wrong);
+        let folder = Folder::new().env("DATABASE_URL", "sqlite:postbox.db").env("RUST_LOG", wrong);
         folder.run_relay(&[]).failed_with(2, &["RUST_LOG"]);
         let check = folder.run(&["check"]);
         assert!(check.code == Some(2) && check.stdout.contains("RUST_LOG"), "{check:?}");
