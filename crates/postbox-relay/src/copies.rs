@@ -1,7 +1,7 @@
 //! `postbox reset-copy`: deletes the work that a copy of a database has inherited in postbox's own outbox and queue.
 //!
-//! The consumers and the schedules stay, and so does whatever describes the application's data: the inbox, the aggregates' sequence
-//! numbers, stored responses and the audit trail. The tables that exist decide what is done, so any version works.
+//! The consumers and the schedules stay, and so does whatever describes the application's data: the inbox, the aggregates'
+//! sequence numbers, stored responses and the audit trail. The tables that exist decide what is done, so any version works.
 
 use postbox_db::internal::location::Location;
 use postbox_db::internal::refused;

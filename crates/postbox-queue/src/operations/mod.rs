@@ -1,8 +1,8 @@
 //! What an operator does with consumers and their events.
 //!
 //! - `status`, `counts`, `trace`, `monitoring` and `checks` only read. `problems` and `repeats` say what to warn of.
-//! - `admin` serves the commands for events. `resolve` retries and discards events, `correction` retries one with another payload,
-//!   `erase` erases them, and `pause` pauses a consumer.
+//! - `admin` serves the commands for events. `resolve` retries and discards events, `correction` retries one with another
+//!   payload, `erase` erases them, and `pause` pauses a consumer.
 //! - `editor` adds and removes consumers, `lists` changes their types and topics, and `backfill` delivers older events.
 //!   `membership` has the SQL for the first two, and `placement` that for a backfill. A `rebuild` repeats applied events.
 //! - `rename` decides whether a consumer can be renamed or split, `split` has the rules that only a split has, and `merge` has

@@ -310,7 +310,6 @@ impl Admin for TableAdmin {
         in_session!(self.apply(act, progress), filter)
     }
 
-    #[cfg_attr(not(feature = "mysql"), allow(unused_variables, reason = "only MySQL has an outbox of postbox's own"))]
     async fn schedules(&self) -> Result<Vec<ScheduleStatus>, SourceError> {
         if !self.table.is_own {
             return Ok(Vec::new());
@@ -331,6 +330,7 @@ impl Admin for TableAdmin {
         self.finish(changed, session)
     }
 
+    #[cfg_attr(not(feature = "mysql"), allow(unused_variables, reason = "only MySQL has an outbox of postbox's own"))]
     async fn publish(&self, event: &postbox::Event) -> Result<(), SourceError> {
         match &self.table.server {
             #[cfg(feature = "mysql")]
