@@ -243,6 +243,15 @@ BEGIN
       AND new_cron REGEXP '^ *(@(hourly|daily|weekly|monthly|yearly)|[^ ]+( +[^ ]+){4}) *$') IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
       MESSAGE_TEXT = 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday';
+  -- Each line has the values of one field. Without this check, a typo would replace a schedule that works.
+  ELSEIF new_cron NOT REGEXP concat(
+      '(?i)^ *([-*,]|(/[0-9]+|[0-5]?[0-9])(?![0-9]))+',
+      ' +([-*,]|(/[0-9]+|[01]?[0-9]|2[0-3])(?![0-9]))+',
+      ' +([-*,?LW]|(/[0-9]+|0?[1-9]|[12][0-9]|3[01])(?![0-9]))+',
+      ' +([-*,]|(/[0-9]+|0?[1-9]|1[0-2])(?![0-9])|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)+',
+      ' +([-*,?L#+]|(/[0-9]+|0?[0-7])(?![0-9])|mon|tue|wed|thu|fri|sat|sun)+ *$|^ *@[a-z]+ *$') THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT =
+      'the cron expression has a wrong field: the minute is 0-59, the hour 0-23, the day 1-31, the month 1-12, the weekday 0-7';
   ELSEIF (char_length(new_type) BETWEEN 1 AND 1000 AND char_length(new_zone) BETWEEN 1 AND 100
       AND json_valid(new_payload)) IS NOT TRUE THEN
     SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012,
@@ -276,7 +285,7 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('outbox', 4, 'd45e59e2a6fa701c', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('outbox', 4, 'bf472e80dc0daaa5', 1, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
 -- The relay's state on MySQL and MariaDB. `postbox` is the quoted database name.
 -- Times are microseconds since 1970-01-01 UTC, by the database's clock.

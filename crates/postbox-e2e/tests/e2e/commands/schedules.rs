@@ -9,6 +9,7 @@ on_both! {
     downtime_gives_one_event_for_the_latest_time
     killed_relays_publish_each_time_once
     a_bad_schedule_says_why_and_stops_no_other
+    a_typo_does_not_replace_a_working_schedule
     storing_the_same_again_changes_nothing
 }
 
@@ -113,7 +114,7 @@ fn a_bad_schedule_says_why_and_stops_no_other(server: Server) {
     assert_eq!(store(&site, "b", "@yearly", "Europe/Berln").is_err(), server.is_postgres());
 
     // Only the relay can tell that these are wrong.
-    store(&site, "a", "0 25 * * *", "UTC").unwrap();
+    store(&site, "a", "0 3 30 2 *", "UTC").unwrap();
     store(&site, "b", "@yearly", "ABC5").unwrap();
     store(&site, "c", "@yearly", "UTC").unwrap();
     as_if_stored_in_2020(&site);
@@ -127,6 +128,41 @@ fn a_bad_schedule_says_why_and_stops_no_other(server: Server) {
     site.wait_for_sql("SELECT count(*) FROM postbox.schedule WHERE next_at IS NOT NULL AND error IS NULL", "2");
     relay.stop();
     assert_eq!(events(&site), 1);
+}
+
+fn a_typo_does_not_replace_a_working_schedule(server: Server) {
+    const USUAL: [&str; 9] = [
+        "* * * * *",
+        "*/90 */12 */2 */3 *",
+        "59 23 31 12 7",
+        "00 09 01 01 0",
+        "0,30 9-17/2 * JAN-Mar,dec mon-FRI",
+        "0 3 L * ?",
+        "0 3 15W * *",
+        "0 3 ? * 5#3",
+        "0 3 * * 5L",
+    ];
+    const TYPOS: [&str; 9] = [
+        "60 * * * *",
+        "0 24 * * *",
+        "3 30 * * *",
+        "0 9-170 * * *",
+        "0 3 0 * *",
+        "0 3 1,32 * *",
+        "0 3 1 13 *",
+        "0 3 * * 8",
+        "every day at 3 am",
+    ];
+
+    let site = Site::outbox(server);
+    for cron in USUAL {
+        site.folder.ok(&["schedules", "add", "job", "--cron", cron, "--type", "job.due"]);
+    }
+
+    for cron in TYPOS {
+        assert!(store(&site, "job", cron, "UTC").unwrap_err().contains("the hour 0-23"), "{cron}");
+    }
+    assert_eq!(site.sql("SELECT cron FROM postbox.schedule").concat(), ["0 3 * * 5L"]);
 }
 
 fn storing_the_same_again_changes_nothing(server: Server) {

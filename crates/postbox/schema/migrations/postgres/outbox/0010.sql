@@ -425,6 +425,16 @@ BEGIN
   ELSIF (cron ~ '^ *(@(hourly|daily|weekly|monthly|yearly)|[^ ]+( +[^ ]+){4}) *$' AND length(cron) <= 1000) IS NOT TRUE THEN
     RAISE EXCEPTION 'a cron expression has five fields, as in "0 3 * * *": minute, hour, day, month and weekday'
       USING ERRCODE = 'PB012';
+  -- Each line has the values of one field. Without this check, a typo would replace a schedule that works.
+  ELSIF cron !~ concat(
+      '(?i)^ *([-*,]|(/[0-9]+|[0-5]?[0-9])(?![0-9]))+',
+      ' +([-*,]|(/[0-9]+|[01]?[0-9]|2[0-3])(?![0-9]))+',
+      ' +([-*,?LW]|(/[0-9]+|0?[1-9]|[12][0-9]|3[01])(?![0-9]))+',
+      ' +([-*,]|(/[0-9]+|0?[1-9]|1[0-2])(?![0-9])|jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)+',
+      ' +([-*,?L#+]|(/[0-9]+|0?[0-7])(?![0-9])|mon|tue|wed|thu|fri|sat|sun)+ *$|^ *@[a-z]+ *$') THEN
+    RAISE EXCEPTION
+      'the cron expression has a wrong field: the minute is 0-59, the hour 0-23, the day 1-31, the month 1-12, the weekday 0-7'
+      USING ERRCODE = 'PB012';
   ELSIF (length(event_type) BETWEEN 1 AND 1000 AND length(zone) BETWEEN 1 AND 100 AND payload IS NOT NULL) IS NOT TRUE THEN
     RAISE EXCEPTION 'a schedule needs an event type, a JSON payload and a time zone'
       USING ERRCODE = 'PB012';
