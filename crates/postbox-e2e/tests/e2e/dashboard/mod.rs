@@ -79,7 +79,7 @@ impl Client {
         self.call("GET", path, "", 200)
     }
 
-    fn post(&self, path: &str, body: &Value, status: u16) -> Value {
+    pub(crate) fn post(&self, path: &str, body: &Value, status: u16) -> Value {
         self.call("POST", path, &body.to_string(), status)
     }
 }

@@ -104,6 +104,12 @@ fn status_and_trace_show_what_each_consumer_has_ignored(server: Server) {
     for (consumer, state) in [("billing ", "pending"), ("mail ", "ignored"), ("mail2 ", "ignored")] {
         assert!(trace.lines().any(|line| line.contains(consumer) && line.contains(state)), "{trace}");
     }
+
+    // To ignore an event is no failure.
+    let shown = site.folder.json(&["events", "show", last[0]["event_id"].as_str().unwrap(), "--json"]);
+    let places = shown["streams"].as_array().unwrap();
+    assert!(places.iter().any(|place| place["state"] == "ignored"), "{shown}");
+    assert!(places.iter().all(|place| place["error"].is_null()), "{shown}");
 }
 
 fn consumers_of_one_batch_keep_their_own_types_and_limits(server: Server) {

@@ -6,6 +6,7 @@
 
 mod backup;
 mod clients;
+mod dashboard;
 mod foreign;
 mod kafka_crate;
 mod load;

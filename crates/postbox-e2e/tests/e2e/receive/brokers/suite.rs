@@ -69,22 +69,6 @@ fn keeps_every_field_and_drops_duplicates(sink: &'static str) {
 }
 
 #[test]
-fn the_dashboard_repairs_an_event_from_redis() {
-    let scene = Scene::new("redis", "retry.attempts_max = 1");
-    let site = &scene.site;
-    scene.send("a1");
-
-    let _receiver = site.receiver();
-    until("the event is received", || site.status()["received"] == 1);
-    site.fail(site.next(1), "no such customer");
-    // The next call records the failure.
-    site.take(1);
-
-    crate::dashboard::sources::retry_during_a_pause(&site.folder, "billing");
-    assert_eq!(site.apply(1), "a1");
-}
-
-#[test]
 fn sns_keeps_every_field() {
     keeps_every_field_and_drops_duplicates("sns");
 }
