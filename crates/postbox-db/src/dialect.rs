@@ -67,6 +67,14 @@ impl Dialect {
         }
     }
 
+    /// The current time, for a timestamp column of postbox's own tables.
+    pub fn current_timestamp(self) -> &'static str {
+        match self {
+            Dialect::Postgres => "now()",
+            Dialect::MySql => "utc_timestamp(6)",
+        }
+    }
+
     /// A timestamp in microseconds since the Unix epoch. One without a zone is taken to be in the session's zone.
     pub fn micros(self, timestamp: &str) -> String {
         match self {

@@ -107,7 +107,7 @@ impl Queue {
     /// The counters of [`Work`], without its workers and leases. `name` is the consumer's name as a literal.
     async fn totals(&self, name: &str) -> Result<Work, SourceError> {
         let schema = &self.schema;
-        let now = self.now_sql();
+        let now = self.dialect.current_timestamp();
         let silence = SILENCE_MAX.as_secs();
         // `queue_applied` has one row for each batch on PostgreSQL, and one for each event on MySQL.
         let applied = if self.dialect == Dialect::Postgres { "sum(cardinality(event_ids))" } else { "count(*)" };

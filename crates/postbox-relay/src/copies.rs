@@ -51,19 +51,15 @@ pub(crate) async fn reset(location: &Location, reset: &Reset) -> Result<(), Sour
     Box::pin(objects::advance_sequences(location)).await?;
     let schema = Box::pin(Schema::open(location)).await?;
 
-    let mut statements = match schema.dialect {
+    let schedules = schema.restart_schedules_sql();
+    let consumers = schema.reset_consumers_sql(reset);
+    let statements = match schema.dialect {
         Dialect::Postgres => {
             let limit_waits = vec!["SET LOCAL lock_timeout = '10s'".to_owned()];
-            [limit_waits, schema.reset_consumers_sql(reset), schema.reset_postgres_outbox_sql(reset)].concat()
+            [limit_waits, schedules, consumers, schema.reset_postgres_outbox_sql(reset)].concat()
         }
-        Dialect::MySql => [schema.reset_consumers_sql(reset), schema.reset_mysql_outbox_sql(reset)].concat(),
+        Dialect::MySql => [schedules, consumers, schema.reset_mysql_outbox_sql(reset)].concat(),
     };
-
-    // The copy owes no event for a time that has passed.
-    if schema.has("schedule") {
-        let restart = "SET next_at = NULL, since = current_timestamp(6)";
-        statements.insert(0, format!("UPDATE {}.schedule {restart}", schema.quoted));
-    }
 
     schema.connection.transaction(DELETE, statements).await.map(drop).map_err(|mut error| {
         let hint = "stop whatever uses this database, and repeat the command as the tables' owner";
@@ -117,6 +113,14 @@ impl Schema {
             )));
         }
         Ok(Schema { server, connection, dialect, name, quoted, tables })
+    }
+
+    /// The copy owes no event for a time that has passed.
+    fn restart_schedules_sql(&self) -> Vec<String> {
+        let now = self.dialect.current_timestamp();
+        let restart = format!("UPDATE {}.schedule SET next_at = NULL, since = {now}", self.quoted);
+
+        Vec::from_iter(self.has("schedule").then_some(restart))
     }
 
     fn has(&self, table: &str) -> bool {

@@ -33,7 +33,7 @@ impl Queue {
             who = dialect.literal(operation.who),
             why = dialect.optional(operation.why),
             events = operation.events,
-            now = self.now_sql(),
+            now = self.dialect.current_timestamp(),
         )
     }
 

@@ -208,11 +208,6 @@ impl Queue {
         })
     }
 
-    /// The current time, for a timestamp column.
-    pub(crate) fn now_sql(&self) -> &'static str {
-        if self.dialect == Dialect::Postgres { "now()" } else { "utc_timestamp(6)" }
-    }
-
     /// A UUID as a value of the columns `lane` and `event_id`.
     pub(crate) fn uuid_sql(&self, uuid: uuid::Uuid) -> String {
         let prefix = if self.dialect == Dialect::Postgres { "" } else { "X" };

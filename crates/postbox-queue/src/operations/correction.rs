@@ -19,13 +19,12 @@ impl Queue {
 
         let schema = &self.schema;
         let name = self.dialect.literal(consumer);
-        let lock = self.lock_receiver_sql(&name);
-        self.query("settle ended leases", format!("BEGIN; {lock}; {}; COMMIT", self.settle_sql(&name))).await?;
+        self.settle_leases(&name).await?;
 
         // Dropping the connection rolls the transaction back.
         let connection = Box::pin(self.connect()).await?;
         let run = async |sql: String| connection.query("correct the event", sql).await.map_err(with_queue_hint);
-        run(format!("BEGIN; {lock}")).await?;
+        run(format!("BEGIN; {}", self.lock_receiver_sql(&name))).await?;
 
         let find_event = format!("SELECT {} AS lane, id FROM {selected}", self.uuid_text_sql("lane"));
         let rows = run(find_event).await?;

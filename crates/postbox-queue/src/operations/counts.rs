@@ -125,7 +125,7 @@ impl Queue {
               LIMIT {limit})",
             by_due = self.dialect.force_index("queue_lane_due"),
             name = self.dialect.literal(consumer),
-            now = self.now_sql(),
+            now = self.dialect.current_timestamp(),
             limit = EXACT_MAX + 1,
         )
     }

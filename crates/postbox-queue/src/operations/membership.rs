@@ -199,7 +199,7 @@ impl Link {
     /// The next worker blocks a lane whose first event is dead.
     pub(super) fn rebuild_lanes_sql(&self, condition: &str) -> Vec<String> {
         let schema = &self.queue.schema;
-        let now = self.queue.now_sql();
+        let now = self.queue.dialect.current_timestamp();
         let add_lanes = format!(
             "INSERT INTO {schema}.queue_lane (consumer, lane, head, due_at)
              SELECT h.consumer, h.lane, h.id, greatest(coalesce(e.retry_at, {now}), {now})
@@ -284,7 +284,7 @@ impl Link {
              FROM (SELECT DISTINCT event_id, event_type FROM {rows}) k
              {or_keep}",
             schema = self.queue.schema,
-            now = self.queue.now_sql(),
+            now = self.queue.dialect.current_timestamp(),
             or_keep = self.or_keep_sql("queue_ignored"),
         )
     }

@@ -22,7 +22,7 @@ impl Queue {
         let ends_both = is_operators && !pauses;
         let own_row = self.consumers_sql(Some(consumer));
 
-        let now = self.now_sql();
+        let now = self.dialect.current_timestamp();
         let is_paused = self.dialect.flag(&format!("(is_paused OR {ends_both} AND handler_paused_until > {now})"));
         let is_moved = self.dialect.flag("renamed_to = consumer");
         let read_pause = format!("SELECT {is_paused}, {is_moved} FROM {schema}.queue_consumer WHERE {own_row}");

@@ -49,7 +49,7 @@ impl Queue {
                missing_type = NULL, missing_version = NULL
              WHERE consumer = {name} AND lane IN ({lanes}) AND (head > {first_id} OR {has_moved})",
             schema = self.schema,
-            now = self.now_sql(),
+            now = self.dialect.current_timestamp(),
         )
     }
 

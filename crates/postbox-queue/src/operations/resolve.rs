@@ -110,13 +110,24 @@ impl Queue {
         }
         Ok(resolution.done)
     }
+
+    /// Closes the workers' ended leases, because an event in a leased lane cannot be changed, and only running workers
+    /// would close them otherwise. Returns the id of the consumer's newest event, or `None` if the consumer is not
+    /// registered. `name` is the consumer's name as a literal.
+    pub(super) async fn settle_leases(&self, name: &str) -> Result<Option<i64>, SourceError> {
+        let lock = self.lock_receiver_sql(name);
+        let settle = self.settle_sql(name);
+
+        let rows = self.query("settle ended leases", format!("BEGIN; {lock}; {settle}; COMMIT")).await?;
+        rows.first().map(|row| row.int(0)).transpose()
+    }
 }
 
 impl Resolution<'_> {
     /// Changes the consumer's selected events. Each consumer gets a record of its own.
     async fn resolve_consumer(&mut self, consumer: &str, progress: Progress<'_>) -> Result<(), SourceError> {
         let name = self.queue.dialect.literal(consumer);
-        let Some(newest_id) = self.settle(&name).await? else { return Ok(()) };
+        let Some(newest_id) = self.queue.settle_leases(&name).await? else { return Ok(()) };
 
         let mut after_id = 0;
         let mut record = None;
@@ -140,17 +151,6 @@ impl Resolution<'_> {
             }
         }
         Ok(())
-    }
-
-    /// Closes the workers' ended leases, because an event in a leased lane cannot be changed, and only running workers
-    /// would close them otherwise. Returns the id of the consumer's newest event, or `None` if the consumer is not
-    /// registered. `name` is the consumer's name as a literal.
-    async fn settle(&self, name: &str) -> Result<Option<i64>, SourceError> {
-        let lock = self.queue.lock_receiver_sql(name);
-        let settle = self.queue.settle_sql(name);
-
-        let rows = self.queue.query("settle ended leases", format!("BEGIN; {lock}; {settle}; COMMIT")).await?;
-        rows.first().map(|row| row.int(0)).transpose()
     }
 
     /// `None` after the last page. An event that returns to its lane gets an id above `newest_id`, so it is not selected

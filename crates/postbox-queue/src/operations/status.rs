@@ -81,14 +81,18 @@ impl ConsumerStatus {
         let has_taker = work.running.iter().any(|running| running.worker.is_none() && running.duration < TAKEN_MAX)
             || self.last_applied.is_some_and(|age| age < SILENCE_MAX);
 
-        let may_run = self.pause.is_none() && self.handler_pause.is_none() && self.may_replace.is_none();
-        work.needs_worker && may_run && self.live_workers() == 0 && !has_taker
+        work.needs_worker && self.may_run() && self.live_workers() == 0 && !has_taker
     }
 
     /// The consumer's rate, if events are ready and workers could take them.
     pub fn limiting_rate(&self) -> Option<&str> {
-        let may_run = self.pause.is_none() && self.handler_pause.is_none() && self.may_replace.is_none();
-        self.work.rate_max.as_deref().filter(|_| self.pending > 0 && may_run && !self.is_copy && !self.lacks_worker())
+        let has_work = self.pending > 0 && self.may_run() && !self.is_copy;
+        self.work.rate_max.as_deref().filter(|_| has_work && !self.lacks_worker())
+    }
+
+    /// Whether nothing keeps the consumer's events from its workers.
+    fn may_run(&self) -> bool {
+        self.pause.is_none() && self.handler_pause.is_none() && self.may_replace.is_none()
     }
 
     /// The handler that has run for longest, if that is long.

@@ -91,7 +91,7 @@ impl Queue {
              FROM {schema}.queue_worker w
              WHERE {condition} AND w.seen_at > {now} - INTERVAL '{seconds}' SECOND",
             schema = self.schema,
-            now = self.now_sql(),
+            now = self.dialect.current_timestamp(),
             seconds = HEARTBEAT_AGE_MAX.as_secs(),
         )
     }
@@ -118,7 +118,7 @@ impl Queue {
                ELSE 0
              END",
             seen_at = self.dialect.micros("w.seen_at"),
-            now = self.now_sql(),
+            now = self.dialect.current_timestamp(),
             seconds = HEARTBEAT_AGE_MAX.as_secs(),
             schema = self.schema,
         )

@@ -72,7 +72,7 @@ impl Link {
     pub(crate) async fn store_shared(&self, SharedRows(rows): SharedRows) -> Result<(), SourceError> {
         let queue = &self.queue;
         let dialect = queue.dialect;
-        let now = queue.now_sql();
+        let now = queue.dialect.current_timestamp();
 
         let mut lists: Vec<String> = Vec::new();
         for (event_id, (event_type, names)) in rows {
@@ -230,7 +230,7 @@ impl Link {
              SELECT {name}, k.event_id, k.event_type, {now}
              FROM (SELECT DISTINCT s.event_id, s.event_type FROM ({shared}) s) k
              {or_keep}",
-            now = queue.now_sql(),
+            now = queue.dialect.current_timestamp(),
             or_keep = self.or_keep_sql("queue_ignored"),
         );
         let count_received = format!(
@@ -243,7 +243,7 @@ impl Link {
              SELECT k.event_id, {name}, {now}
              FROM {unrecorded}
              {or_keep}",
-            now = queue.now_sql(),
+            now = queue.dialect.current_timestamp(),
             or_keep = self.or_keep_sql("inbox"),
         );
         vec![add_rows, count_received, add_to_inbox]

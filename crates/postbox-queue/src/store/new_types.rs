@@ -72,7 +72,7 @@ impl Link {
     async fn record_types(&self, types: &[&str]) -> Result<(), SourceError> {
         let queue = &self.queue;
         let dialect = queue.dialect;
-        let now = queue.now_sql();
+        let now = queue.dialect.current_timestamp();
 
         let add_types = format!(
             "INSERT INTO {schema}.queue_type (event_type, first_at)
@@ -156,7 +156,7 @@ impl Link {
             "({now}, {event_id}, {lane}, {digest}, {aggregate_seq}, {schema_version}, {texts}, \
              {headers}, {payload}, {published_at})",
             published_at = event.published_sql(dialect),
-            now = queue.now_sql(),
+            now = queue.dialect.current_timestamp(),
             event_id = queue.uuid_sql(event.event_id),
             lane = queue.uuid_sql(event.lane()),
             digest = event.digest.0,

@@ -105,7 +105,8 @@ impl Link {
     ) -> Result<Vec<(String, u64)>, SourceError> {
         let queue = &self.queue;
         let is_wanted = self.is_wanted_sql(consumer);
-        let since = format!("{} - INTERVAL '{}' MINUTE", queue.now_sql(), period.as_secs().div_ceil(60));
+        let since =
+            format!("{} - INTERVAL '{}' MINUTE", queue.dialect.current_timestamp(), period.as_secs().div_ceil(60));
 
         let count_types = format!(
             "SELECT event_type, count(*)
@@ -231,7 +232,7 @@ impl Link {
                (SELECT {moved_at} FROM {schema}.queue_operation WHERE {own_rows} AND verb = 'seek') AS moved_at,
                (SELECT ids_changed_us FROM {schema}.queue_consumer WHERE {own_rows}) AS ids_changed_at,
                {now} AS now_us",
-            now = queue.dialect.micros(queue.now_sql()),
+            now = queue.dialect.micros(queue.dialect.current_timestamp()),
             retained_from = queue.dialect.micros(&queue.retained_from_sql()),
             moved_at = queue.dialect.micros("max(at)"),
             schema = queue.schema,
@@ -262,7 +263,7 @@ impl Queue {
     /// The time before which the inbox may forget an id.
     pub(super) fn retained_from_sql(&self) -> String {
         let schema = &self.schema;
-        let now = self.now_sql();
+        let now = self.dialect.current_timestamp();
 
         match self.dialect {
             Dialect::Postgres => format!("({now} - {schema}.inbox_retention())"),

@@ -181,7 +181,7 @@ impl Link {
             created_at = dialect.micros("created_at"),
             schema = self.queue.schema,
             since = dialect.timestamp(since),
-            now = self.queue.now_sql(),
+            now = self.queue.dialect.current_timestamp(),
         );
 
         let mut timers = HashMap::new();

@@ -19,14 +19,9 @@ fn needs_relay_sql(now: &str) -> String {
     format!("(next_at <= {now} OR next_at IS NULL AND error IS NULL)")
 }
 
-/// The server's time, in the type of the column `next_at`.
-fn now_sql(dialect: Dialect) -> &'static str {
-    if dialect == Dialect::Postgres { "now()" } else { "utc_timestamp(6)" }
-}
-
 /// A condition for a tenant's probe: a relay has something to do for a schedule.
 pub(crate) fn has_due_sql(dialect: Dialect, schema: &str) -> String {
-    format!("EXISTS (SELECT 1 FROM {schema}.schedule WHERE {})", needs_relay_sql(now_sql(dialect)))
+    format!("EXISTS (SELECT 1 FROM {schema}.schedule WHERE {})", needs_relay_sql(dialect.current_timestamp()))
 }
 
 /// `schema` is not quoted.

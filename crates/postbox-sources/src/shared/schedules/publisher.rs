@@ -1,8 +1,8 @@
 //! Publishes the events of due schedules. It runs only during a lease term, so a database that relays refuse as a copy gets
 //! none. Each event is written in the transaction that advances its schedule, and only if the schedule is as it was read.
 
+use super::needs_relay_sql;
 use super::times::{Advance, Times};
-use super::{needs_relay_sql, now_sql};
 use postbox_db::internal::sql::{Connection, Dialect, Row};
 use postbox_engine::SourceError;
 use serde_json::json;
@@ -71,7 +71,7 @@ impl Publisher {
     /// The schedules that need a relay before the next round.
     async fn read_upcoming(&self) -> Result<Vec<Row>, SourceError> {
         let dialect = self.connection.dialect();
-        let next_round = format!("{} + INTERVAL '{}' SECOND", now_sql(dialect), INTERVAL.as_secs());
+        let next_round = format!("{} + INTERVAL '{}' SECOND", dialect.current_timestamp(), INTERVAL.as_secs());
         let read_schedules = format!(
             "SELECT name, cron, zone, {VERSION} AS version, {since} AS since_us, {next_at} AS next_us, {now} AS now_us
              FROM {schema}.schedule
