@@ -20,7 +20,7 @@ import postbox.psycopg
 import postbox.pymysql
 import postbox.sqlalchemy
 from conftest import DEADLINE_S, mysql_database, until, with_driver
-from postbox import AsyncConsumer, Consumer, NotInstalled, PostboxError, RetryPolicy
+from postbox import AsyncConsumer, Consumer, Event, NotInstalled, Outbox, PostboxError, RetryPolicy
 
 EVENTS = """
     INSERT INTO @queue (consumer, lane, id, event_id, state, is_raw, received_at, topic, aggregate_type,
@@ -301,3 +301,18 @@ def test_a_narrow_character_set_corrupts_no_event_and_records_a_failure(charset,
     mysql.sql("UPDATE @queue SET aggregate_id = '📦'")
     worker.run(until_empty=True)
     assert (seen, mysql.sql("SELECT attempts FROM @queue WHERE id = 1")) == ([("📦", "é")], [1])
+
+
+@pytest.mark.parametrize("charset", ["utf8", "latin1"])
+def test_a_narrow_character_set_corrupts_no_published_event(charset):
+    with mysql_database("outbox") as (admin, schema, connect), connect(charset=charset) as tx:
+        tx.begin()
+        Outbox(schema=schema).publish(tx, Event("order", "Zoë 📦", "créé", {"to": "Zoë 📦"}, headers={"by": "Zoë 📦"}))
+        tx.commit()
+
+        with admin.cursor() as cursor:
+            cursor.execute(f"SELECT aggregate_id, event_type, payload, headers FROM `{schema}`.outbox")
+            aggregate_id, event_type, payload, headers = cursor.fetchone()
+
+    assert (aggregate_id, event_type) == ("Zoë 📦", "créé")
+    assert (json.loads(payload)["to"], json.loads(headers)["by"]) == ("Zoë 📦", "Zoë 📦")

@@ -12,8 +12,11 @@ from postbox._sqlstate import lacks_procedure, lacks_table_privilege, procedure_
 # The width of the outbox's text columns.
 _TEXT_CHARS_MAX = 1_000
 _TEXTS = ("aggregate_type", "aggregate_id", "event_type", "content_type", "destination")
-_COLUMNS = (*_TEXTS, "event_id", "aggregate_seq", "schema_version", "payload", "payload_binary", "headers")
-_KEY = "unhex(sha2(CAST(? AS BINARY), 256))"
+_NUMBERS = ("aggregate_seq", "schema_version")
+_COLUMNS = (*_TEXTS, *_NUMBERS, "event_id", "payload", "payload_binary", "headers")
+# The placeholder for `encoded` text that consumers get. Some drivers send bytes in the connection's character set.
+TEXT = "CAST(? AS BINARY)"
+_KEY = f"unhex(sha2({TEXT}, 256))"
 _LOCK = f"INSERT INTO @outbox_sequence (aggregate_key) VALUES ({_KEY}) ON DUPLICATE KEY UPDATE drawn = drawn"
 _USE_SEQ = f"""UPDATE @outbox_sequence SET published = ?
 WHERE aggregate_key = {_KEY} AND (published IS NULL OR published < ?)"""
@@ -35,7 +38,8 @@ class OwnerUnknown(NotInstalled):
 def _insert_sql(start: str) -> str:
     # A time after the year 9999 would become NULL in a lax sql_mode, and the event would be delivered at once.
     delay = f"least(CAST(? AS SIGNED), timestampdiff(MICROSECOND, {start}, '9999-12-31 00:00:00'))"
-    values = f"{'?, ' * len(_COLUMNS)}{start} + INTERVAL {delay} MICROSECOND"
+    placeholders = ", ".join("?" if column in _NUMBERS else TEXT for column in _COLUMNS)
+    values = f"{placeholders}, {start} + INTERVAL {delay} MICROSECOND"
     return f"INSERT INTO @outbox ({', '.join(_COLUMNS)}, available_at) VALUES ({values})"
 
 

@@ -5,8 +5,9 @@ from dataclasses import dataclass, field
 from postbox import _json
 from postbox._arguments import check_payload_size, checked_text
 from postbox._executor import Executor
-from postbox._mysql import encoded
+from postbox._mysql import TEXT, encoded
 
+_STORE_MYSQL = f"CALL @store_schedule({TEXT}, {TEXT}, {TEXT}, {TEXT}, {TEXT})"
 _STORE_POSTGRES = """SELECT @store_schedule(
   CAST(? AS text), CAST(? AS text), CAST(? AS text), CAST(? AS text)::json, CAST(? AS text))::text"""
 
@@ -48,7 +49,7 @@ async def store(db: Executor, schema: str, schedule: Schedule, payload_bytes_max
 
     if db.dialect == "mysql":
         check_payload_size(len(payload.encode()), payload_bytes_max)
-        await db.run(schema, "outbox", "CALL @store_schedule(?, ?, ?, ?, ?)", encoded(values))
+        await db.run(schema, "outbox", _STORE_MYSQL, encoded(values))
     else:
         await db.run(schema, "outbox", _STORE_POSTGRES, values)
 
@@ -57,6 +58,6 @@ async def remove(db: Executor, schema: str, name: str) -> None:
     values = [checked_text(name, "schedule's name")]
 
     if db.dialect == "mysql":
-        await db.run(schema, "outbox", "CALL @remove_schedule(?)", encoded(values))
+        await db.run(schema, "outbox", f"CALL @remove_schedule({TEXT})", encoded(values))
     else:
         await db.run(schema, "outbox", "SELECT @remove_schedule(CAST(? AS text))::text", values)
