@@ -5,13 +5,10 @@ use crate::outbox::postgres::OutboxProbe;
 use crate::shared::probe::Probed;
 use crate::table::{Table, TableProbe};
 use postbox_db::internal::location::Location;
-use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Connection, Server, is_statement_timeout};
 use postbox_engine::SourceError;
-use postbox_postgres::internal::error::sqlstate;
 use postbox_postgres::internal::url::PostgresUrl;
 use std::time::Duration;
-use tokio_postgres::error::SqlState;
 
 pub struct Probe {
     streams: Vec<SourceConfig>,
@@ -58,7 +55,7 @@ impl Probe {
     /// The database is unavailable, is not migrated, or has a table locked.
     pub async fn run(&mut self, ProbeConnection(connection): &ProbeConnection) -> Result<Probed, SourceError> {
         let probed = match &mut self.kind {
-            Kind::Outbox(_, outbox) => outbox.run(connection, &self.streams).await.map_err(explain_missing_table),
+            Kind::Outbox(_, outbox) => outbox.run(connection, &self.streams).await,
             Kind::Table(table) => table.run(connection, &self.streams).await,
         };
 
@@ -67,16 +64,6 @@ impl Probe {
             probed => probed,
         }
     }
-}
-
-/// The connection's own hint is for a table of the user's.
-fn explain_missing_table(error: SourceError) -> SourceError {
-    if sqlstate(&error) != Some(&SqlState::UNDEFINED_TABLE) {
-        return error;
-    }
-
-    let problem = error.problem();
-    refused(format!("{problem}; hint: run `postbox migrate`"))
 }
 
 impl ProbeConnection {

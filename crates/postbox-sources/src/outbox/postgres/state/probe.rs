@@ -12,8 +12,12 @@ use crate::shared::blockers::FailingUnit;
 use crate::shared::probe::{Probed, StreamSql};
 use crate::shared::schedules::has_due_sql;
 use postbox::schema::quote;
+use postbox_db::internal::postgres::migrate;
+use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Connection, Dialect};
 use postbox_engine::SourceError;
+use postbox_postgres::internal::error::sqlstate;
+use tokio_postgres::error::SqlState;
 
 const ACTION: &str = "look for new events";
 /// After this many probes that read only the mark, a full one finds what has left no mark, such as a manual change.
@@ -30,6 +34,8 @@ const SETTINGS: &str = "SET LOCAL lock_timeout = '500ms';
 
 /// Probes one outbox.
 pub(crate) struct OutboxProbe {
+    /// The schema's name.
+    name: String,
     /// Quoted.
     schema: String,
     /// Set if the last full probe has found nothing.
@@ -43,7 +49,7 @@ struct Quiet {
 
 impl OutboxProbe {
     pub(crate) fn new(schema: &str) -> OutboxProbe {
-        OutboxProbe { schema: quote(schema), quiet: None }
+        OutboxProbe { name: schema.into(), schema: quote(schema), quiet: None }
     }
 
     pub(crate) async fn run(
@@ -79,8 +85,25 @@ impl OutboxProbe {
             has_due = has_due_sql(Dialect::Postgres, schema),
         );
 
-        let rows = connection.query(ACTION, read_mark).await?;
-        Ok(rows.iter().map(|row| (row.text(0), row.text(1))).collect())
+        match connection.query(ACTION, read_mark).await {
+            Ok(rows) => Ok(rows.iter().map(|row| (row.text(0), row.text(1))).collect()),
+            Err(error) if sqlstate(&error) == Some(&SqlState::UNDEFINED_TABLE) => {
+                self.require_current(connection).await?;
+
+                // The connection's own hint is for a table of the user's.
+                Err(refused(format!("{}; hint: run `postbox migrate`", error.problem())))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Fails if the outbox is older than this release. It explains a missing table, so it leaves other faults to its caller.
+    async fn require_current(&self, connection: &Connection) -> Result<(), SourceError> {
+        let read_version = format!("SELECT max(version) FROM {}.migration WHERE part = 'outbox'", self.schema);
+        let row = connection.query_one(ACTION, read_version).await;
+
+        let installed = row.ok().and_then(|row| row.optional_string(0)?.parse().ok());
+        installed.map_or(Ok(()), |installed| migrate::require_current(&self.name, installed))
     }
 
     /// Whether an open transaction has drawn an event's id. It keeps its lock on the sequence until it ends.
