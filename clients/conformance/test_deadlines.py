@@ -77,7 +77,7 @@ def test_a_hung_handler_is_reported_and_holds_up_neither_other_events_nor_the_sh
     for number in range(10):
         queue.add(f"after {number}", f"sql {write('after', 'a')}")
 
-    worker = queue.worker(warn_after_s=1, shutdown_timeout_s=1)
+    worker = queue.worker(timeout_s=3_600, warn_after_s=1, shutdown_timeout_s=1)
     worker.logs(hung)
     until("only the hung lease is left", lambda: queue.db.column("SELECT count(*) FROM postbox.queue_lease") == [1])
     queue.worker(until_empty=True)

@@ -93,7 +93,7 @@ fn a_long_past_comes_in_pages_while_the_stream_goes_on(server: Server) {
     assert_eq!(site.number(QUEUED), 2_000);
 
     site.deliver_numbers(2_050..2_100);
-    search().run_once(&site);
+    search().run_once_through(&site, 2_100);
     assert_in_order(&site.applied_numbers(), 0..2_100);
 }
 

@@ -56,6 +56,11 @@ impl Policy {
 /// It returns the message of the worker's error.
 type WorkerThread = JoinHandle<Result<(), String>>;
 
+fn finish(thread: WorkerThread) -> Result<(), String> {
+    until("the worker has finished", || thread.is_finished());
+    thread.join().unwrap()
+}
+
 /// Dropping it stops it.
 pub(super) struct Worker {
     stop: Option<oneshot::Sender<()>>,
@@ -109,10 +114,18 @@ impl Program {
 
     /// Like `run_once`, but returns the message of the error with which the run ends.
     pub(super) fn try_run_once(&self, site: &DeploySite) -> Result<(), String> {
+        finish(self.spawn(site, "scheduled", None))
+    }
+
+    /// Like `run_once`, for a backlog of this many events. Each hundred of them has a deadline of its own.
+    pub(super) fn run_once_through(&self, site: &DeploySite, events: i64) {
         let thread = self.spawn(site, "scheduled", None);
 
-        until("the worker has finished", || thread.is_finished());
-        thread.join().unwrap()
+        for applied in (0..events).step_by(100) {
+            let has_applied = || site.number("SELECT count(*) FROM effect") >= applied;
+            until("the worker has applied more events", || thread.is_finished() || has_applied());
+        }
+        finish(thread).unwrap();
     }
 
     fn build<DB: QueueDatabase>(&self, pool: Pool<DB>) -> Consumer<DB> {
