@@ -6,6 +6,7 @@
 
 use super::current::{self, Files};
 use super::{MYSQL, Migration, POSTGRES, Part};
+use std::collections::{HashMap, HashSet};
 use std::sync::LazyLock;
 
 const DIRECTIVE: &str = "-- install: ";
@@ -20,6 +21,7 @@ enum Dialect {
     MySql,
 }
 
+#[derive(Clone, Copy)]
 struct Routine {
     /// `FUNCTION` or `PROCEDURE`.
     kind: &'static str,
@@ -43,14 +45,16 @@ fn scripts(dialect: Dialect) -> Vec<(&'static str, String)> {
     let steps = parts.iter().find(|part| part.name == "queue").expect("the database has a queue").steps;
     let (_, files) = files.iter().find(|(part, _)| *part == "queue").expect("the database has a queue");
 
+    let routines = files.iter().flat_map(|file| defined_in(dialect, file)).collect();
+
     let installing = steps.iter().enumerate().filter(|(_, step)| step.template.contains(DIRECTIVE));
-    installing.map(|(index, step)| (step.template, expand(dialect, steps, index, files))).collect()
+    installing.map(|(index, step)| (step.template, expand(dialect, steps, index, &routines))).collect()
 }
 
-/// The SQL of `steps[index]`. `files` are those of the current schema.
-fn expand(dialect: Dialect, steps: &[Migration], index: usize, files: &[&'static str]) -> String {
-    let earlier = &steps[..index];
-    let later = &steps[index + 1..];
+/// The SQL of `steps[index]`. `routines` are those of the current schema.
+fn expand(dialect: Dialect, steps: &[Migration], index: usize, routines: &HashMap<&str, Routine>) -> String {
+    let earlier = installed_in(&steps[..index]);
+    let later = installed_in(&steps[index + 1..]);
 
     let mut script = String::new();
     for line in steps[index].template.split_inclusive('\n') {
@@ -60,14 +64,12 @@ fn expand(dialect: Dialect, steps: &[Migration], index: usize, files: &[&'static
         };
 
         // A later migration may have changed the routine again, or have dropped it.
-        let is_superseded = later.iter().any(|step| installs(step, name));
-        let Some(Routine { kind, rest, grant }) = find(dialect, files, name).filter(|_| !is_superseded) else {
+        let Some(&Routine { kind, rest, grant }) = routines.get(name).filter(|_| !later.contains(name)) else {
             continue;
         };
 
-        let may_exist = earlier.iter().any(|step| installs(step, name));
         script += &match dialect {
-            _ if !may_exist => format!("CREATE {kind} {{schema}}.{rest}\n"),
+            _ if !earlier.contains(name) => format!("CREATE {kind} {{schema}}.{rest}\n"),
             Dialect::Postgres => format!("CREATE OR REPLACE {kind} {{schema}}.{rest}\n"),
             Dialect::MySql => format!("DROP {kind} IF EXISTS {{schema}}.{name};;\nCREATE {kind} {{schema}}.{rest}\n"),
         };
@@ -82,26 +84,30 @@ fn installed_by(line: &str) -> Option<&str> {
     line.strip_prefix(DIRECTIVE)?.split_whitespace().next()
 }
 
-fn installs(step: &Migration, name: &str) -> bool {
-    step.template.lines().any(|line| installed_by(line) == Some(name))
+fn installed_in(steps: &[Migration]) -> HashSet<&str> {
+    steps.iter().flat_map(|step| step.template.lines()).filter_map(installed_by).collect()
 }
 
-fn find(dialect: Dialect, files: &[&'static str], name: &str) -> Option<Routine> {
+/// The routines that a file of the current schema creates, by their names.
+fn defined_in(dialect: Dialect, file: &'static str) -> HashMap<&'static str, Routine> {
     let delimiter = match dialect {
         Dialect::Postgres => "$body$;",
         Dialect::MySql => ";;",
     };
+    let grants = Vec::from_iter(file.split_inclusive('\n').filter(|line| line.starts_with("GRANT ")));
 
-    let find_in = |file: &'static str, kind: &'static str| {
-        let header = format!("CREATE {kind} {{schema}}.{name}(");
-        let start = file.find(&header)? + header.len() - name.len() - "(".len();
-        let length = file[start..].find(delimiter)? + delimiter.len();
+    let routine_at = |(offset, create): (usize, &str)| {
+        let definition = &file[offset + create.len()..];
+        let kind = ["FUNCTION", "PROCEDURE"].into_iter().find(|kind| definition.starts_with(kind))?;
+        let rest = definition[kind.len()..].strip_prefix(" {schema}.")?;
+        let (name, _) = rest.split_once('(')?;
+        let length = rest.find(delimiter)? + delimiter.len();
 
         let grants_it = format!("GRANT EXECUTE ON {kind} {{schema}}.{name}(");
-        let grant = file.split_inclusive('\n').find(|line| line.starts_with(&grants_it));
-        Some(Routine { kind, rest: &file[start..start + length], grant })
+        let grant = grants.iter().copied().find(|line| line.starts_with(&grants_it));
+        Some((name, Routine { kind, rest: &rest[..length], grant }))
     };
-    files.iter().find_map(|file| find_in(file, "FUNCTION").or_else(|| find_in(file, "PROCEDURE")))
+    file.match_indices("CREATE ").filter_map(routine_at).collect()
 }
 
 #[cfg(test)]
@@ -120,10 +126,11 @@ mod tests {
             CREATE PROCEDURE {schema}.unchanged() DO 1;;
             CREATE PROCEDURE {schema}.new() DO 1;;
             CREATE FUNCTION {schema}.twice() RETURN 2;;";
+        let routines = defined_in(Dialect::MySql, file);
 
-        assert_eq!(expand(Dialect::MySql, &STEPS, 1, &[file]), "DO 0;;\nCREATE PROCEDURE {schema}.new() DO 1;;\n\n");
+        assert_eq!(expand(Dialect::MySql, &STEPS, 1, &routines), "DO 0;;\nCREATE PROCEDURE {schema}.new() DO 1;;\n\n");
         assert_eq!(
-            expand(Dialect::MySql, &STEPS, 2, &[file]),
+            expand(Dialect::MySql, &STEPS, 2, &routines),
             "DROP PROCEDURE IF EXISTS {schema}.old;;\nCREATE PROCEDURE {schema}.old() DO 2;;\n\n\
              DROP FUNCTION IF EXISTS {schema}.twice;;\nCREATE FUNCTION {schema}.twice() RETURN 2;;\n\n"
         );
@@ -135,7 +142,7 @@ mod tests {
                     GRANT EXECUTE ON PROCEDURE {schema}.old() TO a;\n";
 
         assert_eq!(
-            expand(Dialect::Postgres, &STEPS, 2, &[file]),
+            expand(Dialect::Postgres, &STEPS, 2, &defined_in(Dialect::Postgres, file)),
             "CREATE OR REPLACE PROCEDURE {schema}.old() AS $body$ BEGIN NULL; END $body$;\n\
              GRANT EXECUTE ON PROCEDURE {schema}.old() TO a;\n\n"
         );
