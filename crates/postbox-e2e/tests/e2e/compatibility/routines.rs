@@ -27,14 +27,15 @@ fn install_release(site: &Site, commit: &str) {
 /// Each routine's name and body, without comments and white space.
 fn routines(site: &Site) -> Vec<Vec<String>> {
     let schema = site.schema();
-    let without = if site.server.is_postgres() {
-        r"'--[^\n]*|\s', '', 'g'".to_owned()
+    let definition = "coalesce(routine_definition, '')";
+    let digest = if site.server.is_postgres() {
+        format!(r"md5(regexp_replace({definition}, '--[^\n]*|\s', '', 'g'))")
     } else {
-        format!("'--[^\\n]*|[[:space:]]|{schema}', ''")
+        format!(r"sha2(regexp_replace({definition}, '--[^\n]*|[[:space:]]|{schema}', ''), 256)")
     };
 
     site.sql(&format!(
-        "SELECT routine_name, md5(regexp_replace(coalesce(routine_definition, ''), {without}))
+        "SELECT routine_name, {digest}
          FROM information_schema.routines
          WHERE routine_schema = '{schema}'
          ORDER BY 1, 2"

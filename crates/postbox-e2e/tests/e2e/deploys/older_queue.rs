@@ -154,7 +154,7 @@ fn only_a_declared_ten_attempts_stay(server: Server) {
     {
         add_subscriber(&site, consumer, attempts_max);
 
-        let declarer = if server.is_postgres() { "gen_random_uuid()" } else { "unhex(md5(''))" };
+        let declarer = if server.is_postgres() { "gen_random_uuid()" } else { "unhex(repeat('0', 32))" };
         site.sql(&format!(
             "INSERT INTO postbox.queue_declaration (consumer, declarer, kind, options, declared_us, first_us, live_until_us)
              VALUES ('{consumer}', {declarer}, 'sql', '{options}', 1, 1, 1)"

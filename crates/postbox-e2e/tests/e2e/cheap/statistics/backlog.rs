@@ -36,8 +36,14 @@ fn fill(database: &Database, numbers: RangeInclusive<u64>) {
             "now() - interval '1 day' + seq / 1000 * interval '1 s'",
         ),
         Database::MySql(_) => (
-            "unhex(md5(seq))",
-            format!("postbox.seq_{first}_to_{last}"),
+            "unhex(left(sha2(seq, 256), 32))",
+            // A recursion ends after a thousand rows.
+            format!(
+                "(WITH RECURSIVE n (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM n WHERE i * i < {last})
+                  SELECT high.i * (SELECT count(*) FROM n) + low.i AS seq
+                  FROM n AS high, n AS low
+                  HAVING seq BETWEEN {first} AND {last}) AS numbers"
+            ),
             "utc_timestamp() - INTERVAL 1 DAY + INTERVAL seq DIV 1000 SECOND",
         ),
     };
