@@ -12,6 +12,8 @@ import postbox.pymysql
 import psycopg
 import pymysql
 
+MAX_UNBILLED = 200
+
 replica, schema, orders = sys.argv[1], sys.argv[2], int(sys.argv[3])
 url = urlparse(os.environ["DATABASE_URL"])
 
@@ -31,6 +33,14 @@ def change_orders():
             cursor.execute("SELECT 1 FROM stop")
             if cursor.fetchall():
                 return
+
+            # On a busy machine, the writers would outrun the consumers for as long as the test lasts.
+            cursor.execute("SELECT (SELECT sum(version) FROM orders) - (SELECT count(*) FROM invoices)")
+            [(unbilled,)] = cursor.fetchall()
+            if unbilled > MAX_UNBILLED:
+                tx.commit()
+                time.sleep(0.1)
+                continue
 
             order = chosen.randrange(orders)
             cursor.execute("UPDATE orders SET version = version + 1 WHERE id = %s", [order])
