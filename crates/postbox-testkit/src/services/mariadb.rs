@@ -148,8 +148,9 @@ impl MariaDb {
 }
 
 fn run(port: u16, user: &str, script: &str) -> Result<String> {
+    // Tests poll with this client. MySQL offers TLS, which would make each call several times as expensive.
     let mut client = Command::new("mariadb")
-        .args(["--no-defaults", "--skip-column-names", "--batch", "--host=127.0.0.1"])
+        .args(["--no-defaults", "--skip-ssl", "--skip-column-names", "--batch", "--host=127.0.0.1"])
         .args([format!("--port={port}"), format!("--user={user}")])
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
