@@ -121,7 +121,7 @@ fn run_profile(profile: Profile, arguments: &[String], report: &mut Report) {
     }
     report.tests("tests", || Tests::new(profile, arguments));
 
-    if arguments.is_empty() && matches!(profile, Profile::Servers) {
+    if arguments.is_empty() {
         report.tests("documentation tests", || Ok(Tests::documentation()));
     }
 }
