@@ -37,17 +37,15 @@ def change_orders():
             # On a busy machine, the writers would outrun the consumers for as long as the test lasts.
             cursor.execute("SELECT (SELECT sum(version) FROM orders) - (SELECT count(*) FROM invoices)")
             [(unbilled,)] = cursor.fetchall()
-            if unbilled > MAX_UNBILLED:
-                tx.commit()
-                time.sleep(0.1)
-                continue
 
-            order = chosen.randrange(orders)
-            cursor.execute("UPDATE orders SET version = version + 1 WHERE id = %s", [order])
-            cursor.execute("SELECT version FROM orders WHERE id = %s", [order])
-            [(version,)] = cursor.fetchall()
+            if unbilled <= MAX_UNBILLED:
+                order = chosen.randrange(orders)
+                cursor.execute("UPDATE orders SET version = version + 1 WHERE id = %s", [order])
+                cursor.execute("SELECT version FROM orders WHERE id = %s", [order])
+                [(version,)] = cursor.fetchall()
 
-            outbox.publish(tx, postbox.Event("order", order, "order.changed", {"version": version}))
+                outbox.publish(tx, postbox.Event("order", order, "order.changed", {"version": version}))
+
             tx.commit()
             time.sleep(0.01)
 
