@@ -36,6 +36,8 @@ pub(crate) struct World {
 pub(crate) struct Setup {
     /// Gives Kafka its full JIT and a 1 GB heap, and prevents PostgreSQL checkpoints during a run.
     pub(crate) bench: bool,
+    /// With `bench`: PostgreSQL still takes its default checkpoints, after which it writes whole pages to the WAL.
+    pub(crate) checkpoints: bool,
     /// Loads `pg_stat_statements`, which adds a small overhead.
     pub(crate) statements: bool,
     /// Makes PostgreSQL record the time of each commit.
@@ -169,7 +171,10 @@ pub(crate) fn start_postgres(setup: Setup) -> Result<Postgres> {
         // Restore PostgreSQL's default. Test servers allow prepared transactions, and then writers do not wake an
         // idle relay.
         extra.push(("max_prepared_transactions", "0"));
-        extra.extend([("shared_buffers", "512MB"), ("max_wal_size", "16GB"), ("checkpoint_timeout", "1h")]);
+        extra.push(("shared_buffers", "512MB"));
+    }
+    if setup.bench && !setup.checkpoints {
+        extra.extend([("max_wal_size", "16GB"), ("checkpoint_timeout", "1h")]);
     }
     if setup.statements {
         extra.push(("shared_preload_libraries", "pg_stat_statements"));

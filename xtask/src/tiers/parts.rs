@@ -159,6 +159,7 @@ pub(super) const PARTS: &[Part] = &[
             Harness("workers", "bench workers --small"),
             Harness("counted", "bench counted --small"),
             Harness("orders", "bench orders --small"),
+            Harness("sustained", "bench sustained --small"),
             Harness("growth", "bench growth --small"),
             Harness("rebuild", "bench rebuild --small"),
             Harness("sizes", "bench sizes --small"),

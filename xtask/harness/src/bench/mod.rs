@@ -22,6 +22,7 @@ mod schedule;
 mod sinks;
 mod site;
 mod sizes;
+mod sustained;
 mod tenants;
 mod workers;
 
@@ -61,6 +62,8 @@ pub(crate) enum Scenario {
     Workers,
     /// The README's path from an order to its invoice, compared with River: database CPU, latency and the highest rate
     Orders,
+    /// The same path for ten minutes: WAL per event, dead rows and the drift of the latency
+    Sustained,
     /// PostgreSQL's instructions for each step from `publish` to a closed lease. It needs valgrind
     Counted,
     /// The costs that must stay flat: with slow commits, beside an open snapshot, and with many consumers
@@ -178,6 +181,7 @@ async fn run_one(scenario: Scenario, scale: Scale) -> Result<()> {
         Scenario::Receive => receive::run(scale).await,
         Scenario::Workers => Box::pin(workers::run(scale)).await,
         Scenario::Orders => orders::run(scale),
+        Scenario::Sustained => sustained::run(scale),
         Scenario::Counted => Box::pin(counted::run(scale)).await,
         Scenario::Growth => Box::pin(growth::run(scale)).await,
         Scenario::Rebuild => rebuild::run(scale),

@@ -27,25 +27,23 @@ const TIME: Duration = Duration::from_secs(15);
 
 const CREATE_TABLES: &str = "CREATE TABLE orders (id bigint PRIMARY KEY, placed_at timestamptz DEFAULT now());
     CREATE TABLE invoices (order_id bigint)";
-/// Returns the invoices, the billed orders, the median latency and the total time, both in seconds. Orders with negative
-/// ids are the warm-up.
-/// `billed_at` is the commit time of the invoice's transaction, which the server tracks because of `commit_times`.
-const SUMMARIZE: &str = "SELECT count(*), count(DISTINCT o.id),
-      percentile_cont(0.5) WITHIN GROUP (ORDER BY date_part('epoch', billed_at - o.placed_at)),
-      date_part('epoch', max(billed_at) - min(o.placed_at))
+/// Orders with negative ids are the warm-up. `billed_at` is the commit time of the invoice's transaction, which the server
+/// tracks because of `commit_times`.
+pub(super) const BILLED: &str = "SELECT o.id, o.placed_at, billed_at,
+      1000 * date_part('epoch', billed_at - o.placed_at) AS latency_ms
     FROM orders o
     JOIN invoices i ON i.order_id = o.id
     CROSS JOIN pg_xact_commit_timestamp(i.xmin) billed_at
     WHERE o.id >= 0";
 
 #[derive(Clone, Copy)]
-struct Load {
-    orders_per_s: u64,
+pub(super) struct Load {
+    pub(super) orders_per_s: u64,
     /// Each writes an invoice for every order. River has a job for each.
-    consumers: u64,
+    pub(super) consumers: u64,
 }
 
-struct Bench {
+pub(super) struct Bench {
     server: Postgres,
     relay: PathBuf,
     scale: Scale,
@@ -58,12 +56,7 @@ struct Measurement {
 }
 
 pub(super) fn run(scale: Scale) -> Result<()> {
-    shell::output(shell::command("bash", &["clients/go/tasks", "build-orders"]))?;
-    let bench = Bench {
-        relay: builds::full_relay(scale.small)?,
-        server: start_postgres(Setup { bench: true, commit_times: true, ..Setup::default() })?,
-        scale,
-    };
+    let bench = Bench::start(scale, Setup::default())?;
 
     for load in LOADS {
         let mut results = CONTENDERS.map(|_| Vec::new());
@@ -92,33 +85,57 @@ pub(super) fn run(scale: Scale) -> Result<()> {
 }
 
 impl Bench {
-    fn measure(&self, contender: &str, Load { orders_per_s: rate, consumers }: Load) -> Result<Measurement> {
+    pub(super) fn start(scale: Scale, setup: Setup) -> Result<Bench> {
+        shell::output(shell::command("bash", &["clients/go/tasks", "build-orders"]))?;
+
+        Ok(Bench {
+            relay: builds::full_relay(scale.small)?,
+            server: start_postgres(Setup { bench: true, commit_times: true, ..setup })?,
+            scale,
+        })
+    }
+
+    pub(super) fn site(&self) -> Result<Site<'_>> {
         let site = Site::create(&self.server, &self.relay)?;
         site.sql(CREATE_TABLES)?;
+        Ok(site)
+    }
 
+    fn measure(&self, contender: &str, load: Load) -> Result<Measurement> {
+        // `scale` applies the command line's options, such as `--small`, to these defaults.
+        let orders = match load.orders_per_s {
+            0 => self.scale.events(10_000),
+            rate => rate * self.scale.time(TIME).as_secs().max(1),
+        };
+
+        let site = self.site()?;
+        let cpu_ms_per_event = self.place_and_bill(&site, contender, load, orders)?;
+
+        let of_billed = |aggregate: &str| site.number(&format!("SELECT {aggregate} FROM ({BILLED}) billed"));
+        let latency_ms = of_billed("percentile_cont(0.5) WITHIN GROUP (ORDER BY latency_ms)")?;
+        let seconds = of_billed("date_part('epoch', max(billed_at) - min(placed_at))")?;
+
+        site.remove()?;
+        Ok(Measurement { cpu_ms_per_event, latency_ms, events_per_s: orders as f64 / seconds })
+    }
+
+    /// Returns the server's CPU time for each order, in milliseconds.
+    pub(super) fn place_and_bill(&self, site: &Site, contender: &str, load: Load, orders: u64) -> Result<f64> {
         let application = shell::root().join("clients/go/build/orders").display().to_string();
         let is_postbox = contender.starts_with("postbox");
         let mut command =
             if is_postbox { site.postbox(&["run", "--", &application]) } else { Command::new(application) };
 
-        // `scale` applies the command line's options, such as `--small`, to these defaults.
-        let orders = if rate == 0 { self.scale.events(10_000) } else { rate * self.scale.time(TIME).as_secs().max(1) };
-        command.arg(contender).args([rate, orders, self.scale.size as u64, consumers].map(|number| number.to_string()));
+        let numbers = [load.orders_per_s, orders, self.scale.size as u64, load.consumers];
+        command.arg(contender).args(numbers.map(|number| number.to_string()));
         command.env("DATABASE_URL", &site.url);
         let cpu_us = self.server_cpu_us(command)?;
 
-        let summary = site.sql(SUMMARIZE)?;
-        let number = |column: usize| summary[column].as_deref().unwrap_or_default().parse::<f64>();
-        let orders = orders as f64;
-        let is_complete = number(0)? == orders * consumers as f64 && number(1)? == orders;
+        let count = |what: &str| site.number(&format!("SELECT count({what}) FROM ({BILLED}) billed"));
+        let is_complete = count("*")? as u64 == orders * load.consumers && count("DISTINCT id")? as u64 == orders;
         ensure!(is_complete, "{contender}: not every order has exactly one invoice from each consumer");
 
-        site.remove()?;
-        Ok(Measurement {
-            cpu_ms_per_event: cpu_us as f64 / 1e3 / orders,
-            latency_ms: number(2)? * 1e3,
-            events_per_s: orders / number(3)?,
-        })
+        Ok(cpu_us as f64 / 1e3 / orders as f64)
     }
 
     /// Runs the application, and returns the CPU time of all server processes between its two marks.
