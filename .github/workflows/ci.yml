@@ -21,6 +21,7 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          fetch-depth: 0 # the rolling upgrade takes the last release from git
       - uses: ./.github/actions/setup
       - run: .ci/run
 

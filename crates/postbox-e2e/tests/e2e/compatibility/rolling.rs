@@ -126,8 +126,4 @@ fn an_upgrade_and_its_rollback_give_one_effect_per_event(server: Server) {
     site.folder.ok(&["check"]);
 }
 
-mod full_tier {
-    use super::an_upgrade_and_its_rollback_give_one_effect_per_event;
-
-    crate::support::site::on_all_servers! { an_upgrade_and_its_rollback_give_one_effect_per_event }
-}
+crate::support::site::on_all_servers! { an_upgrade_and_its_rollback_give_one_effect_per_event }
