@@ -6,7 +6,6 @@ pub use crate::database::queue::Queue;
 pub use crate::database::version::is_outdated_queue;
 pub use crate::error::RequestError;
 pub use crate::operations::backfill::{BackfillPlan, BackfillRequest};
-pub use crate::operations::checks::foreign_routines_sql;
 pub use crate::operations::editor::{COMMAND_PAUSE_REASON, RosterEditor, TakeBackPlan};
 pub use crate::operations::lists::Lists;
 pub use crate::operations::relocation::{Relocation, Stage, wait_until_delivered};

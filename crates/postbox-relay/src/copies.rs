@@ -4,10 +4,11 @@
 //! sequence numbers, stored responses and the audit trail. The tables that exist decide what is done, so any version works.
 
 use postbox_db::internal::location::Location;
+use postbox_db::internal::mysql::foreign_routines_sql;
 use postbox_db::internal::refused;
 use postbox_db::internal::sql::{Connection, Dialect, Purpose, Server};
 use postbox_engine::SourceError;
-use postbox_queue::internal::{SILENCE_MAX, foreign_routines_sql};
+use postbox_queue::internal::SILENCE_MAX;
 use postbox_sources::internal::copies::{Inherited, RESET_SELECTION, Reset, is_postgres_copy, sqlite};
 use postbox_sources::internal::objects;
 

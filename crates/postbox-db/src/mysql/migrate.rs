@@ -10,7 +10,7 @@ use super::error::{UNKNOWN_COLUMN, UNKNOWN_DATABASE, UNKNOWN_TABLE, failed, numb
 use super::queue_lock::{lock_queue, wait_for_workers};
 use super::script::{checksum, create_ledger, dropped_by, hash, record};
 use super::target::Target;
-use super::{catalog, replacement};
+use super::{catalog, foreign_routines_sql, replacement};
 use crate::admin::Migrated;
 use crate::definition::{Catalog, Kind, Product, lexer};
 use crate::error::refused;
@@ -105,6 +105,11 @@ pub async fn migrate(target: &Target, database: &str, part: &Part) -> Result<Mig
 
 async fn migrate_on(target: &Target, conn: &mut Conn, database: &str, part: &Part) -> Result<Migrated, SourceError> {
     lock(conn, database).await?;
+
+    let found = conn.query_first::<String, _>(foreign_routines_sql(database)).await;
+    if let Some(problem) = found.map_err(|error| failed("check postbox's routines", error))? {
+        return Err(refused(problem));
+    }
 
     let mut from = installed(conn, database, part).await?;
     if from < part.steps.len() as i32 {

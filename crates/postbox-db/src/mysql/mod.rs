@@ -8,6 +8,7 @@ mod claims;
 mod definers;
 #[cfg(feature = "mysql")]
 mod error;
+mod foreign_routines;
 pub mod grants;
 #[cfg(feature = "mysql")]
 pub mod inventory;
@@ -31,6 +32,7 @@ mod target;
 mod tests;
 
 pub use crate::names::quote_mysql as quote;
+pub use foreign_routines::foreign_routines_sql;
 #[cfg(feature = "postgres")]
 pub(crate) use script::checksum;
 pub use script::script;

@@ -1,6 +1,7 @@
 //! The queue's tables in one database: whether they are usable, and the SQL that differs between PostgreSQL and MySQL.
 
 use postbox_db::internal::location::Location;
+use postbox_db::internal::mysql::foreign_routines_sql;
 use postbox_db::internal::sql::{Column, ColumnKind, Connection, Dialect, Purpose, Row, Server};
 use postbox_db::internal::{ledger, refused};
 use postbox_engine::SourceError;
@@ -87,11 +88,15 @@ impl Queue {
         }
         self.require_current("queue", version)?;
 
-        // The queue's migrations need the inbox's tables. On MySQL, a later step makes the inbox's expiry record its horizons.
-        if self.dialect == Dialect::MySql {
-            self.refuse_older(connection, "inbox").await?;
+        if self.dialect == Dialect::Postgres {
+            return Ok(());
         }
-        Ok(())
+
+        // The queue's migrations need the inbox's tables. On MySQL, a later step makes the inbox's expiry record its horizons.
+        self.refuse_older(connection, "inbox").await?;
+
+        let problems = connection.query("check postbox's routines", foreign_routines_sql(&self.name)).await?;
+        problems.first().map_or(Ok(()), |row| Err(problem(&row.text(0))))
     }
 
     /// Why the database could lose events that it has accepted, or could not store every event.

@@ -40,9 +40,6 @@ impl Queue {
         findings.extend(self.faults().await?);
         if self.dialect == Dialect::MySql {
             findings.extend(self.unflushed_commits().await?);
-
-            let problems = self.query("check the queue's routines", foreign_routines_sql(&self.name)).await?;
-            findings.extend(problems.iter().map(|row| Finding::failed(row.text(0))));
         }
         Ok(findings)
     }
@@ -169,21 +166,4 @@ impl Link {
         }
         Ok(findings)
     }
-}
-
-/// Selects a problem if a MySQL queue was restored under another name together with its routines. These name their
-/// database, so the copy's workers would take the original's events.
-pub fn foreign_routines_sql(schema: &str) -> String {
-    let name = Dialect::MySql.literal(schema);
-    let quoted = Dialect::MySql.literal(&Dialect::MySql.identifier(schema));
-
-    format!(
-        "SELECT concat('the routines of this copy still use the tables of the original; ',
-           'hint: restore a dump without --routines and --events into a new database, and run `postbox migrate`')
-         FROM information_schema.routines
-         WHERE routine_schema = {name}
-           AND routine_name = 'queue_promote_some'
-           AND routine_definition <> ''
-           AND locate(lower({quoted}), lower(routine_definition)) = 0"
-    )
 }

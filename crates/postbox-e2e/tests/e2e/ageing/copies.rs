@@ -253,12 +253,35 @@ fn a_rebased_copy_counts_as_an_original() {
 /// MySQL's routines name their tables with the database, so restored routines still use the original's tables.
 #[test]
 fn a_mysql_copy_whose_routines_use_the_original_is_refused() {
-    let copy = restore(&production(Server::MySql), "--routines");
-    let reset = copy.folder.run(&["reset-copy", &copy.database, "--yes", "--unverified"]);
-    reset.failed_with(1, &["the tables of the original", "without --routines"]);
+    const PROBLEM: &str = "the tables of the original";
+
+    let original = production(Server::MySql);
+    let copy = restore(&original, "--routines");
+
+    for command in [&["reset-copy", &copy.database, "--yes", "--unverified"][..], &["setup"], &["pause", "billing"]] {
+        copy.folder.run(command).failed_with(1, &[PROBLEM, "without --routines"]);
+    }
 
     let check = copy.folder.run(&["check"]);
-    assert!(check.code == Some(3) && check.stdout.contains("the tables of the original"), "{check:?}");
+    assert!(check.code == Some(3) && check.stdout.contains(PROBLEM), "{check:?}");
+
+    let join = r#"join_queue('billing', '{"worker": "00000000-0000-4000-8000-000000000001"}', NULL)"#;
+    let refusal = copy.call(join).unwrap_err();
+    assert!(refusal.contains(PROBLEM), "{refusal}");
+
+    assert_eq!(original.apply("billing"), "queued");
+}
+
+#[test]
+fn setup_refuses_the_restored_routines_of_each_mysql_part() {
+    for part in ["outbox", "inbox", "requests"] {
+        let original = DeploySite { site: Site::new(Server::MySql) };
+        original.folder.ok(&["setup", part]);
+
+        let copy = restore(&original, "--routines");
+        copy.folder.run(&["setup", part]).failed_with(1, &["the tables of the original"]);
+        restore(&original, "").folder.ok(&["setup", part]);
+    }
 }
 
 #[test]

@@ -223,6 +223,19 @@ CREATE PROCEDURE {schema}.join_queue(
 )
 MODIFIES SQL DATA
 BEGIN
+  -- Routines name their database. In a copy under another name, they would give this worker the original's events.
+  IF EXISTS (
+    SELECT 1
+    FROM information_schema.routines r
+    WHERE r.routine_schema = database()
+      AND r.routine_name = 'queue_promote_some'
+      AND r.routine_definition <> ''
+      AND locate(lower(concat(' ', replace(database(), '`', ''), '.')), lower(replace(r.routine_definition, '`', ''))) = 0
+  ) THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT =
+      'the routines of this copy still use the tables of the original; hint: restore a dump without --routines and --events';
+  END IF;
+
   CALL {schema}.queue_check_options(given);
   CALL {schema}.queue_claim(name, caller_database);
   CALL {schema}.declare_worker(name, json_insert(given, '$.order', 'arrival'));

@@ -196,6 +196,6 @@ SET consumers = (SELECT concat(char(10), group_concat(c.consumer, char(10) SEPAR
 -- This comes last, because waiting workers start as soon as it exists.
 DELIMITER ;;
 
--- install: join_queue 16163fbc288b4971
+-- install: join_queue d87481eba3a98ca2
 
 DELIMITER ;
