@@ -4962,6 +4962,19 @@ CREATE PROCEDURE `postbox`.join_queue(
 )
 MODIFIES SQL DATA
 BEGIN
+  -- Routines name their database. In a copy under another name, they would give this worker the original's events.
+  IF EXISTS (
+    SELECT 1
+    FROM information_schema.routines r
+    WHERE r.routine_schema = database()
+      AND r.routine_name = 'queue_promote_some'
+      AND r.routine_definition <> ''
+      AND locate(lower(concat(' ', replace(database(), '`', ''), '.')), lower(replace(r.routine_definition, '`', ''))) = 0
+  ) THEN
+    SIGNAL SQLSTATE 'PB012' SET MYSQL_ERRNO = 30012, MESSAGE_TEXT =
+      'the routines of this copy still use the tables of the original; hint: restore a dump without --routines and --events';
+  END IF;
+
   CALL `postbox`.queue_check_options(given);
   CALL `postbox`.queue_claim(name, caller_database);
   CALL `postbox`.declare_worker(name, json_insert(given, '$.order', 'arrival'));
@@ -4973,5 +4986,5 @@ DELIMITER ;
 CREATE TABLE IF NOT EXISTS `postbox`.migration (part varchar(32), version int, checksum char(16) NOT NULL,
   compatible_from int NOT NULL, applied_at datetime NOT NULL, PRIMARY KEY (part, version)) ENGINE = InnoDB;
 INSERT INTO `postbox`.migration (part, version, checksum, compatible_from, applied_at)
-  VALUES ('queue', 9, '743dae659adde85e', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
+  VALUES ('queue', 9, '4e40149ddead417d', 8, utc_timestamp()) ON DUPLICATE KEY UPDATE version = version;
 COMMIT;
