@@ -6,6 +6,7 @@
 use super::catalog;
 use super::definers::{self, Defined};
 use super::error::failed;
+use super::foreign_routines_sql;
 use super::migrate::{installed, is_unfinished, lock};
 use super::queue_lock::lock_queue;
 use super::target::Target;
@@ -66,7 +67,8 @@ async fn find_orphans(
     definers::orphans(conn, database, &objects).await
 }
 
-/// One finding for all orphans, one for all missing routines, and one for each part that lacks anything else.
+/// One finding for all orphans, one for all missing routines, and one for each part that lacks anything else. A copy whose
+/// routines use the original gets only that finding.
 pub async fn problems(target: &Target, database: &str) -> Result<Vec<Finding>, SourceError> {
     let mut conn = target.connect().await?;
     let result = problems_on(&mut conn, database).await;
@@ -75,6 +77,11 @@ pub async fn problems(target: &Target, database: &str) -> Result<Vec<Finding>, S
 }
 
 async fn problems_on(conn: &mut Conn, database: &str) -> Result<Vec<Finding>, SourceError> {
+    let found = conn.query_first(foreign_routines_sql(database)).await;
+    if let Some(problem) = found.map_err(|error| failed("check postbox's routines", error))? {
+        return Ok(vec![Finding::failed(problem)]);
+    }
+
     let (_, parts) = inspect(conn, database).await?;
     let orphans = find_orphans(conn, database, parts.iter().collect()).await?;
 

@@ -273,13 +273,17 @@ fn a_mysql_copy_whose_routines_use_the_original_is_refused() {
 }
 
 #[test]
-fn setup_refuses_the_restored_routines_of_each_mysql_part() {
+fn setup_and_check_refuse_the_restored_routines_of_each_mysql_part() {
     for part in ["outbox", "inbox", "requests"] {
         let original = DeploySite { site: Site::new(Server::MySql) };
         original.folder.ok(&["setup", part]);
 
         let copy = restore(&original, "--routines");
         copy.folder.run(&["setup", part]).failed_with(1, &["the tables of the original"]);
+
+        let check = copy.folder.run(&["check"]);
+        assert!(check.code == Some(3) && check.stdout.contains("the tables of the original"), "{part}: {check:?}");
+
         restore(&original, "").folder.ok(&["setup", part]);
     }
 }
