@@ -137,3 +137,16 @@ fn killing_postbox_stops_the_application_its_children_and_the_relay() {
     // The lease has no owner, which shows that the relay shut down cleanly and released it.
     assert_eq!(folder.json(&["status", "--json"])[0]["owner"], serde_json::Value::Null);
 }
+
+/// In this way, the relay and the application can log in with different roles.
+#[test]
+fn the_relay_has_the_source_url_and_the_application_keeps_its_database_url() {
+    let folder = with_programs(Folder::with_config("stream.main.sink = 'stdout'"))
+        .env("POSTBOX__SOURCE__URL", "sqlite:relay.db")
+        .env("DATABASE_URL", "sqlite:application.db");
+
+    let output = folder.ok(&arguments(&["--setup"], "echo url $DATABASE_URL"));
+
+    assert!(output.stdout.contains("url sqlite:application.db"), "{output:?}");
+    assert!(folder.file("relay.db").exists() && !folder.file("application.db").exists());
+}
