@@ -9,15 +9,17 @@ mod trial;
 mod wrappers;
 
 use crate::{dist, shell, tools};
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, anyhow, ensure};
 use clap::ValueEnum;
 use serde_json::json;
+use std::cell::LazyCell;
 use std::fs;
 use trial::Trial;
 
 const CARGO_DENY: &str = "cargo-deny=0.19.0";
 /// Parts of the names of the tests that run again on the packages.
-const PACKAGE_TESTS: [&str; 3] = ["the_packages_apply_an_event", "quick_start_has_one_effect", "django_recipe"];
+const PACKAGE_TESTS: [&str; 3] =
+    ["the_packages_apply_an_event", "quick_start_has_one_effect", "full_tier_recipes::django"];
 
 #[derive(clap::Args)]
 #[group(skip)] // the group would have the same name as that of `dist::Options`
@@ -51,7 +53,11 @@ pub(crate) enum Check {
 pub(crate) fn run(options: &Options) -> Result<()> {
     let checks = if options.checks.is_empty() { Check::value_variants() } else { &options.checks };
 
-    run_each(checks, |check| check.run(&options.dist).with_context(|| format!("{check:?}")))?;
+    // Building the packages takes minutes, so the checks share one build.
+    let built = LazyCell::new(|| dist::build(&options.dist));
+    let artifacts = || built.as_ref().map_err(|error| anyhow!("{error:#}"));
+
+    run_each(checks, |check| check.run(&options.dist, artifacts).with_context(|| format!("{check:?}")))?;
 
     println!("{}", json!({ "passed": checks.len() }));
     Ok(())
@@ -67,13 +73,13 @@ fn run_each<T>(items: &[T], step: impl Fn(&T) -> Result<()>) -> Result<()> {
 }
 
 impl Check {
-    pub(crate) fn run(self, options: &dist::Options) -> Result<()> {
+    fn run<'a>(self, options: &dist::Options, artifacts: impl Fn() -> Result<&'a dist::Artifacts>) -> Result<()> {
         match self {
             Check::Crates => crates::check(),
             Check::Dependencies => dependencies(),
-            Check::Package => package::check(&dist::build(options)?),
-            Check::Wrappers => wrappers::check(&dist::build(options)?),
-            Check::Libraries => libraries(&dist::build(options)?),
+            Check::Package => package::check(artifacts()?),
+            Check::Wrappers => wrappers::check(artifacts()?),
+            Check::Libraries => libraries(artifacts()?),
             Check::Deploy => deploy::check(&options.binary()?),
             Check::Helm => helm::check(&options.binary()?),
             Check::Git => from_git(),

@@ -19,6 +19,7 @@ const LINTIAN_ACCEPTED: &[&str] = &[
     // postbox.env holds secrets.
     "non-standard-file-perm",
     // The changelog is the project's own, in Markdown.
+    "debian-changelog-line-too-long",
     "syntax-error-in-debian-changelog",
 ];
 

@@ -4,6 +4,7 @@ use super::trial::Trial;
 use crate::dist::{Artifacts, VERSION};
 use crate::shell;
 use anyhow::Result;
+use std::fs;
 
 pub(super) fn check(built: &Artifacts) -> Result<()> {
     let wheel = format!("python3 -m venv .venv && .venv/bin/pip install --quiet \"$0\"/postbox_cli-{VERSION}-*.whl");
@@ -15,6 +16,7 @@ pub(super) fn check(built: &Artifacts) -> Result<()> {
         install.arg(&built.folder);
         shell::run(install)?;
 
+        fs::write(folder.path().join("postbox.toml"), "[stream.main]\nsink = \"stdout\"\n")?;
         Trial::new(&folder.path().join(binary), folder.path())?.migrate_and_relay()?;
     }
     Ok(())
